@@ -215,16 +215,16 @@ CONTRACTS_INTRODUCTION = """\
 # Conformance contracts
 
 A *contract* is a rule that every translator must follow. It is a small function that calls fops directly, and its name
-states the rule. `volgraph.testing.check` runs all {count}, reports the violated ones by name, and takes the same
-names in `without=`. The [testing kit guide](../guide/testing-kit.md) shows how to use it.
+states the rule. `check_conformance` runs those of the {count} that apply, reports the violated ones by name, and takes
+the same names in `without=`. The [testing kit guide](../guide/testing-kit.md) shows how to use it.
 
 A contract applies unconditionally unless it has one of these labels:
 
 | Label | Meaning |
 |---|---|
-| a capability, such as `XATTRS` | A translator that lacks it may fail with EOPNOTSUPP. |
+| a capability, such as `XATTRS` | A translator that lacks it may fail with EOPNOTSUPP, or omit the `JOURNAL`. |
 | optional | Any translator may fail with EOPNOTSUPP. |
-| brick | It applies to bricks, and to translators over a single brick. `contracts(brick=False)` omits it. |
+| brick | It applies to bricks, and to translators over a single brick. It is skipped if the stack contains a cluster. |
 """
 
 CHAPTER_HEADINGS = {
@@ -240,6 +240,8 @@ CHAPTER_HEADINGS = {
     catalog.together: "Concurrency",
     catalog.failures: "Disk failures",
     catalog.fast_paths: "Fast paths",
+    catalog.journal: "The journal of a replica",
+    catalog.errnos: "The errors of a replica",
 }
 
 

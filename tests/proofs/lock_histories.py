@@ -1,4 +1,4 @@
-"""Applications that lock parts of a file, on a whole cluster under virtual time, and the model of I21.
+"""Applications that lock parts of a file, on a whole cluster under virtual time, and the model of sound-locks.
 
     history = lock_history(afr("mirror", brick("a"), brick("b"), brick("c")), ROUGH, seed=7)
     assert not history.violations()
@@ -87,14 +87,14 @@ class LockHistory:
         for one, other in combinations(self.claims, 2):
             since, until = max(one.since, other.since), min(one.until, other.until)
             if one.meets(other) and all(self._wrote(each.client, since, until) for each in (one, other)):
-                yield f"I21: both write between {since:.3f} and {until:.3f}: {one} {other}"
+                yield f"sound-locks: both write between {since:.3f} and {until:.3f}: {one} {other}"
         for name, locks in self.left.items():
             if locks:
-                yield f"I21: {locks} locks are left on {name}"
+                yield f"sound-locks: {locks} locks are left on {name}"
         if not self.free:
-            yield "I22: the file cannot be locked any more"
+            yield "bounded-time: the file cannot be locked any more"
         if self.unhealed:
-            yield f"I07: {self.unhealed}"
+            yield f"heal-converges: {self.unhealed}"
 
     def _wrote(self, client: str, since: float, until: float) -> bool:
         return any(since <= called and returned <= until for called, returned in self.writes[client])

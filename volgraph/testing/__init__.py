@@ -1,27 +1,25 @@
-"""The testing kit: crash-consistency tests, translator conformance, and replication under faults.
+"""The testing kit: translator conformance, replication under faults, and crash consistency.
 
-    testing.survives(work, check)                                # crash-test a program that uses open, os or pathlib
-    testing.hunt(lambda copies: Afr("mirror", copies))           # search for faults that break replicated storage
-    print(testing.play("0 one put x; 1 a power", ...))           # run one scene and show it as a table
-    testing.check(lambda child: Meter("meter", [child]))         # check a translator against every contract
-    testing.like_a_directory(lambda child: Meter("m", [child]))  # compare random steps with a plain directory
-    history = testing.simulate(tree, workload, faults, seed=7)   # run a cluster under virtual time
-    testing.assert_invariants(history)
-    testing.assert_or_shrink(history)                            # the same, but report the smallest failing plan
-    report = testing.sweep(replicate, testing.WRITEV, copies=2)  # run one change under every fault schedule
-    child = testing.Fated("a", [brick], fates={...})             # inject planned faults into a child
+    testing.check_conformance(lambda child: Meter("meter", [child]))        # the contract of every fop
+    testing.check_in_mirror(lambda child: Meter("meter", [child]))          # in a mirror, through outages and heals
+    testing.check_against_directory(lambda child: Meter("meter", [child]))  # random operations against a directory
+    testing.check_faults(lambda bricks: Afr("mirror", bricks))              # one change under every fault schedule
+    testing.check_consistency(lambda bricks: Afr("mirror", bricks))         # acknowledged writes survive faults
+    testing.check_simulation(afr("mirror", brick("a"), brick("b")))         # a whole cluster, with many clients
+    testing.check_crash_safety(work, check)                                 # a program that writes ordinary files
 
-`scenes()`, `trees()`, `workloads()` and `faults(tree)` are Hypothesis strategies. Names are imported on first use, so a
-test that needs only `survives` does not load the rest.
+Every check raises `CheckFailed`, and takes `examples`, `seed` and `replay`. Names are imported on first use.
 
-- `conformance`: the contract of each fop (`check`).
-- `model`: differential testing against a plain directory (`like_a_directory`).
-- `sweeps`: one replicated change under every fault schedule (`sweep`).
-- `simulation`: clients and disks under virtual time, and checks of their history (`simulate`, `play`, `hunt`).
-- `crash`: the states in which a power loss may leave a disk (`survives`).
+- `conformance`: the contract of each fop.
+- `in_mirror`: a translator as a leg of a mirror and above one. `restart` rebuilds a stack over its storage.
+- `model`: differential testing against a plain directory.
+- `sweeps`: one replicated change under every fault schedule.
+- `simulation`: clients and disks under virtual time, and checks of their history.
+- `crash`: the states in which a power loss may leave a disk.
 - `runtime`: virtual time and a simulated network.
 - `plugin`, `mirror`: the pytest plugin and its fixtures.
 - `payloads`: test data.
+- `compat`: the released names of the checks.
 - `linearizable`, `workload`: public import paths for parts of `simulation`.
 - `mutants`, `power_loss_mutants`: commands that plant bugs in a checkout.
 """
@@ -30,18 +28,35 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from ._common import Broken
-    from .conformance.check import check
-    from .crash.survives import Survived, survives
-    from .model.runner import like_a_directory
+    from ._common import CheckFailed
+    from .compat import (
+        Broken,
+        Fated,
+        Hunted,
+        Survived,
+        assert_invariants,
+        assert_or_shrink,
+        check,
+        hunt,
+        like_a_directory,
+        play,
+        survives,
+        sweep,
+        sweep_heal,
+        violations,
+    )
+    from .conformance.check import ConformanceStats, check_conformance
+    from .crash.check import CrashStats, check_crash_safety
+    from .in_mirror import MirrorStats, check_in_mirror
+    from .model.runner import check_against_directory
     from .payloads import payload
     from .runtime.loop import run
     from .runtime.network import SimNetwork, simulated
     from .runtime.transcript import SimDeadlock, SimLivelock
-    from .simulation.history import History, assert_invariants, violations
-    from .simulation.hunt import Hunted, Story, hunt, play
+    from .simulation.consistency import ConsistencyStats, Story, check_consistency
+    from .simulation.history import History
     from .simulation.plan import Fault, Tree, afr, brick, draw_delays, draw_faults, draw_workload, node, served, unify
-    from .simulation.simulate import assert_or_shrink, shrink, simulate
+    from .simulation.simulate import SimulationStats, check_simulation, shrink, simulate
     from .simulation.strategies import faults, scenes, trees, workloads
     from .sweeps.injection import (
         LATE,
@@ -50,7 +65,7 @@ if TYPE_CHECKING:
         REPLY_LOST,
         REQUEST_LOST,
         Fate,
-        Fated,
+        FaultInjector,
         Phase,
         Where,
         failing,
@@ -58,32 +73,33 @@ if TYPE_CHECKING:
         short,
     )
     from .sweeps.operations import APPEND, CREATE, WRITEV
-    from .sweeps.sweep import SweepReport, sweep, sweep_heal
+    from .sweeps.sweep import SweepReport, check_faults, check_heal_faults
 
 _MODULES = frozenset(("conformance", "linearizable", "workload"))
 _HOMES = {
-    "check": ".conformance.check",
-    "Broken": "._common",
-    **dict.fromkeys(("Survived", "survives"), ".crash.survives"),
-    **dict.fromkeys(("Hunted", "hunt"), ".simulation.hunt"),
-    **dict.fromkeys(("Story", "play"), ".simulation.hunt"),
-    **dict.fromkeys(("History", "assert_invariants", "violations"), ".simulation.history"),
-    **dict.fromkeys(("assert_or_shrink", "shrink"), ".simulation.simulate"),
-    "simulate": ".simulation.simulate",
-    **dict.fromkeys(("Tree", "afr", "brick", "node", "served", "unify"), ".simulation.plan"),
-    **dict.fromkeys(("Fault", "draw_delays", "draw_faults", "draw_workload"), ".simulation.plan"),
-    **dict.fromkeys(("OK", "REQUEST_LOST", "REPLY_LOST", "LATE", "REPLY_LATE"), ".sweeps.injection"),
-    **dict.fromkeys(("Fate", "Fated", "Phase", "Where", "failing", "failing_late", "short"), ".sweeps.injection"),
+    "CheckFailed": "._common",
+    **dict.fromkeys(("Broken", "Fated", "Hunted", "Survived", "assert_invariants"), ".compat"),
+    **dict.fromkeys(("assert_or_shrink", "check", "hunt", "like_a_directory", "play"), ".compat"),
+    **dict.fromkeys(("survives", "sweep", "sweep_heal", "violations"), ".compat"),
+    **dict.fromkeys(("ConformanceStats", "check_conformance"), ".conformance.check"),
+    **dict.fromkeys(("CrashStats", "check_crash_safety"), ".crash.check"),
+    **dict.fromkeys(("MirrorStats", "check_in_mirror"), ".in_mirror"),
+    "check_against_directory": ".model.runner",
     "payload": ".payloads",
-    **dict.fromkeys(("APPEND", "WRITEV"), ".sweeps.operations"),
-    "CREATE": ".sweeps.operations",
-    **dict.fromkeys(("SweepReport", "sweep", "sweep_heal"), ".sweeps.sweep"),
     "run": ".runtime.loop",
-    "SimNetwork": ".runtime.network",
-    "simulated": ".runtime.network",
+    **dict.fromkeys(("SimNetwork", "simulated"), ".runtime.network"),
     **dict.fromkeys(("SimDeadlock", "SimLivelock"), ".runtime.transcript"),
-    "like_a_directory": ".model.runner",
+    **dict.fromkeys(("ConsistencyStats", "Story", "check_consistency"), ".simulation.consistency"),
+    "History": ".simulation.history",
+    **dict.fromkeys(("Fault", "Tree", "afr", "brick", "draw_delays"), ".simulation.plan"),
+    **dict.fromkeys(("draw_faults", "draw_workload", "node", "served", "unify"), ".simulation.plan"),
+    **dict.fromkeys(("SimulationStats", "check_simulation", "shrink", "simulate"), ".simulation.simulate"),
     **dict.fromkeys(("faults", "scenes", "trees", "workloads"), ".simulation.strategies"),
+    **dict.fromkeys(("LATE", "OK", "REPLY_LATE", "REPLY_LOST", "REQUEST_LOST"), ".sweeps.injection"),
+    **dict.fromkeys(("Fate", "FaultInjector", "Phase", "Where", "failing"), ".sweeps.injection"),
+    **dict.fromkeys(("failing_late", "short"), ".sweeps.injection"),
+    **dict.fromkeys(("APPEND", "CREATE", "WRITEV"), ".sweeps.operations"),
+    **dict.fromkeys(("SweepReport", "check_faults", "check_heal_faults"), ".sweeps.sweep"),
 }
 
 __all__ = [
@@ -96,15 +112,22 @@ __all__ = [
     "REQUEST_LOST",
     "WRITEV",
     "Broken",
+    "CheckFailed",
+    "ConformanceStats",
+    "ConsistencyStats",
+    "CrashStats",
     "Fate",
     "Fated",
     "Fault",
+    "FaultInjector",
     "History",
     "Hunted",
+    "MirrorStats",
     "Phase",
     "SimDeadlock",
     "SimLivelock",
     "SimNetwork",
+    "SimulationStats",
     "Story",
     "Survived",
     "SweepReport",
@@ -115,6 +138,14 @@ __all__ = [
     "assert_or_shrink",
     "brick",
     "check",
+    "check_against_directory",
+    "check_conformance",
+    "check_consistency",
+    "check_crash_safety",
+    "check_faults",
+    "check_heal_faults",
+    "check_in_mirror",
+    "check_simulation",
     "draw_delays",
     "draw_faults",
     "draw_workload",
@@ -150,6 +181,8 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
     import_module("volgraph.graph")  # reports that Linux is required, before an import such as fcntl fails
     try:
+        if name == "like_a_directory":  # report a missing Hypothesis now; `compat` imports it only in the call
+            import_module(".model.runner", __name__)
         home = import_module(_HOMES[name], __name__)
     except ModuleNotFoundError as error:
         if str(error.name).startswith("volgraph"):

@@ -1,13 +1,15 @@
-"""Helpers that the searches share: error attribution, `Broken` and factory validation."""
+"""What the checks share: error attribution, `CheckFailed`, building the stack under test, and shrinking."""
 
 from __future__ import annotations
 
+import logging
 import os
 import sysconfig
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from traceback import extract_tb, walk_tb
 from types import FrameType
-from typing import TypeVar
+from typing import TypeAlias, TypeVar
 
 from volgraph.graph import Translator
 
@@ -47,7 +49,7 @@ def line_of(frame: FrameType) -> str:
     return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
-def told_error(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Format the error with the program line where it occurred.
 
     If the error has no message, as with a plain `assert`, the source of that line is shown instead.
@@ -66,21 +68,73 @@ def _message(error: BaseException) -> str:
     return message.partition("\nassert ")[0] if isinstance(error, AssertionError) else message
 
 
-# --- violations and translator factories ------------------------------------------------------------------------------
+def innermost_error(error: Exception) -> Exception:
+    """Unwrap an exception from the single-member exception groups that task groups put around it."""
+    while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
+        for note_of_group in getattr(error, "__notes__", ()):
+            error.exceptions[0].add_note(note_of_group)
+        error = error.exceptions[0]
+    return error
 
 
-class Broken(AssertionError):
-    """A guarantee was violated. `story` describes the failure, and `replay` is the text that reproduces it."""
+# --- reporting a failure ----------------------------------------------------------------------------------------------
 
-    __module__ = "volgraph.testing"  # the public import path, which failure reports show
 
-    def __init__(self, story: str, replay: str, call: str) -> None:
+class CheckFailed(AssertionError):
+    """A check found a violation. `report` describes it. Pass `replay` to the same check to run only that case."""
+
+    __module__ = "volgraph.testing"  # the public import path, which tracebacks show
+
+    def __init__(self, report: str, replay: str, call: str = "") -> None:
         """`call` is Python source that reproduces the failure."""
-        super().__init__(f"{story}\nreplay: {call}")
-        self.story = story
+        super().__init__(f"{report}\nreplay: {call or repr(replay)}")
+        self.report = report
         self.replay = replay
+        self.call = call
+
+    def __reduce__(self) -> tuple[type[CheckFailed], tuple[str, str, str]]:
+        return type(self), (self.report, self.replay, self.call)
 
 
+def replay_call(check: str, replay: str, seed: int = 0) -> str:
+    """Return the call that replays a case, with `...` for the caller's other arguments."""
+    return f"{check}(..., {f'seed={seed}, ' if seed else ''}replay={replay!r})"
+
+
+@contextmanager
+def quiet() -> Iterator[None]:
+    """Suppress the translators' log of lost connections, which Python prints if no handler is configured."""
+    nothing = logging.NullHandler()
+    logging.getLogger("volgraph").addHandler(nothing)
+    try:
+        yield
+    finally:
+        logging.getLogger("volgraph").removeHandler(nothing)
+
+
+Piece = TypeVar("Piece")
+
+
+def spare(pieces: list[Piece], still: Callable[[list[Piece]], bool]) -> None:
+    """Remove as many pieces as possible while `still` reports that the remainder fails."""
+    length = len(pieces)
+    while length:
+        at = 0
+        while at < len(pieces):
+            left = pieces[:at] + pieces[at + length :]
+            if still(left):
+                pieces = left
+            else:
+                at += length
+        length //= 2
+
+
+# --- building the stack under test ------------------------------------------------------------------------------------
+
+Factory: TypeAlias = Callable[[Translator], Translator]
+"""Builds the translator under test over a child."""
+Brick: TypeAlias = Callable[[], Translator]
+"""Returns a new, empty brick."""
 Below = TypeVar("Below")
 
 
@@ -95,5 +149,19 @@ def made_by(factory: Callable[[Below], Translator], below: Below) -> Translator:
         return top
     kind = type(top).__name__
     if hasattr(top, "put"):
-        raise TypeError(f"{kind} is no translator: a class with put() and get() is given by its name, store={kind}")
+        raise TypeError(f"{kind} is not a translator: pass a class with put() and get() as store={kind}")
     raise TypeError(f"the factory must return a translator, not {top!r}: lambda disk: Meter('meter', [disk])")
+
+
+def memory_brick() -> Translator:
+    from volgraph.translators.storage.memory import Memory  # a crash test needs no translator
+
+    return Memory("brick")
+
+
+def stack_of(factory: Factory | None, brick: Brick) -> Translator:
+    """Return `factory(brick())`, or the brick alone if there is no factory."""
+    __tracebackhide__ = True
+    if not isinstance(below := brick(), Translator):
+        raise TypeError(f"brick must return a translator, not {below!r}: lambda: Memory('brick')")
+    return below if factory is None else made_by(factory, below)

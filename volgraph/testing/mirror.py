@@ -10,7 +10,7 @@ from volgraph.sync.volume import VolumeSync
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
 
-from .sweeps.injection import Fated
+from .sweeps.injection import FaultInjector
 
 DISKS = ("a", "b")
 
@@ -26,8 +26,8 @@ class Mirror(VolumeSync):
         """Bring the replica `disk` back online with its old contents. Call `heal()` to apply the changes it missed."""
         self._portal.call(self._disk(disk).come_up)
 
-    def _disk(self, name: str) -> Fated:
-        for disk in self.graph.find(Fated):
+    def _disk(self, name: str) -> FaultInjector:
+        for disk in self.graph.find(FaultInjector):
             if disk.name == name:
                 return disk
         raise ValueError(f"the mirror has no disk {name!r}, but {' and '.join(DISKS)}")
@@ -35,6 +35,6 @@ class Mirror(VolumeSync):
 
 @contextmanager
 def opened_mirror() -> Iterator[Mirror]:
-    disks = [Fated(name, [Memory(f"disk-{name}")]) for name in DISKS]
+    disks = [FaultInjector(name, [Memory(f"disk-{name}")]) for name in DISKS]
     with open_sync(Afr("mirror", disks)) as volume:
         yield Mirror(volume._wrapped, volume._portal)

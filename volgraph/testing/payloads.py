@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-ALPHABET = bytes(byte for byte in range(256) if not bytes([byte]).islower())
-"""Every byte value except `a` to `z`, so that a translator that upper-cases ASCII text passes."""
+ALPHABET = bytes(range(256))
+PERIOD = ALPHABET + b"\xff"
+"""The cycle of a payload. Its length is prime, so that data from the wrong page or block differs."""
 
 
 def payload(size: int, start: int = 0) -> bytes:
-    """Return `size` bytes that cycle through every byte value except `a` to `z`, from the `start`-th one."""
-    return (ALPHABET * ((start + size) // len(ALPHABET) + 1))[start : start + size]
+    """Return `size` bytes that cycle through all 256 byte values, from the `start`-th one."""
+    start %= len(PERIOD)
+    return (PERIOD * ((start + size) // len(PERIOD) + 1))[start : start + size]
 
 
 def as_source(value: object) -> str:
     """Like `repr`, but a payload at the start of a byte string is written as the call that makes it."""
-    if not isinstance(value, bytes) or not value or value[0] not in ALPHABET:
+    if not isinstance(value, bytes) or not value:
         return repr(value)
-    start = ALPHABET.index(value[0])
+    start = max((value[0], len(ALPHABET)), key=lambda start: _common_prefix(value, payload(2, start)))
     size = _common_prefix(value, payload(len(value), start))
     if size < len(ALPHABET):
         return repr(value)

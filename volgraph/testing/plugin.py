@@ -1,4 +1,4 @@
-"""The pytest plugin: options for all searches, the fixtures `volume` and `mirror`, and failure reports.
+"""The pytest plugin: options for all checks, the fixtures `volume` and `mirror`, and failure reports.
 
 Every pytest run in an environment with volgraph loads this module, so it imports only what every run needs.
 """
@@ -22,18 +22,18 @@ if TYPE_CHECKING:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    group = parser.getgroup("volgraph", "volgraph: searches for broken promises")
-    group.addoption("--volgraph-replay", metavar="CASE", default="", help="try one case again, as a failure prints it")
-    group.addoption("--volgraph-seed", metavar="N", type=int, help="search elsewhere: another number, other cases")
-    group.addoption("--volgraph-scenes", metavar="N", type=int, help="try N cases in each search, as for a long night")
+    group = parser.getgroup("volgraph", "volgraph: options for the checks of volgraph.testing")
+    group.addoption("--volgraph-replay", metavar="CASE", default="", help="run only this case, as printed by a failure")
+    group.addoption("--volgraph-seed", metavar="N", type=int, help="generate the cases from this seed")
+    group.addoption("--volgraph-examples", "--volgraph-scenes", metavar="N", type=int, help="try N cases in each check")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    replay, seed, scenes = (config.getoption(f"volgraph_{name}") for name in ("replay", "seed", "scenes"))
-    if scenes is not None and scenes < 1:
-        raise pytest.UsageError(f"--volgraph-scenes={scenes} would try nothing: choose 1 or more")
-    if replay or seed is not None or scenes is not None:
-        _options.replay, _options.seed, _options.scenes = replay, seed, scenes
+    replay, seed, examples = (config.getoption(f"volgraph_{name}") for name in ("replay", "seed", "examples"))
+    if examples is not None and examples < 1:
+        raise pytest.UsageError(f"--volgraph-examples={examples} would try nothing: choose 1 or more")
+    if replay or seed is not None or examples is not None:
+        _options.replay, _options.seed, _options.examples = replay, seed, examples
         if of_search := re.match(r"search (\d+): ", replay):
             _options.replay, _options.of_search = replay[of_search.end() :], int(of_search[1])
 
@@ -59,15 +59,15 @@ def mirror() -> Iterator[Mirror]:
 
 @pytest.hookimpl(hookwrapper=True)  # old-style wrapper, which every pytest version supports
 def pytest_runtest_makereport(item: Any, call: Any) -> Generator[None, Any, None]:
-    """Show a search's report instead of the traceback, unless a style such as `--tb=long` is given."""
+    """Show a check's report instead of the traceback, unless a style such as `--tb=long` is given."""
     report = (yield).get_result()
     error = call.excinfo and call.excinfo.value
-    if hasattr(error, "story") and hasattr(error, "replay") and item.config.getoption("tbstyle") == "auto":
+    if hasattr(error, "report") and hasattr(error, "replay") and item.config.getoption("tbstyle") == "auto":
         case = f"search {_options.begun}: {error.replay}" if _options.begun > 1 else error.replay
         replay = f"pytest {shlex.quote(_from_here(item))} --volgraph-replay={shlex.quote(case)}"
-        report.longrepr = f"{error.story}\n\nto see it again:\n{replay}"
+        report.longrepr = f"{error.report}\n\nto replay it, run:\n{replay}"
     elif report.failed and _options.found is not None:  # `assert` truncates the values that it shows
-        report.sections.append(("what volgraph has found", str(_options.found)))
+        report.sections.append(("volgraph report", str(_options.found)))
     if call.when == "teardown":
         _options.begun, _options.found = 0, None
 

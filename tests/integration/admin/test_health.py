@@ -23,7 +23,7 @@ from volgraph.graph.status.probe import with_problems
 from volgraph.graph.status.text import duration, moment
 from volgraph.graph.status.tree import node_from_json
 from volgraph.graph.types import ROOT_GFID
-from volgraph.testing import Fated
+from volgraph.testing import FaultInjector
 from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators import Afr, Client, Memory, Server
 
@@ -191,7 +191,10 @@ async def test_a_file_against_a_folder_is_one_conflict_with_all_that_is_in_the_f
 @pytest.mark.anyio
 async def test_a_client_sees_the_copies_behind_its_server(anyio_backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("volgraph.translators.protocol.server.extensions.FRESH_SECONDS", 0)
-    network, disks = SimNetwork(seed=1, delay=(0.0, 0.0)), [Fated(name, [Memory(f"{name}-disk")]) for name in "ab"]
+    network, disks = (
+        SimNetwork(seed=1, delay=(0.0, 0.0)),
+        [FaultInjector(name, [Memory(f"{name}-disk")]) for name in "ab"],
+    )
     server = Server("server", (Afr("mirror", disks),), listen_port=1, auth={"mirror": "*"})
     far = Client("far", remote_host="server", remote_port=1, remote_subvolume="mirror")
     async with (

@@ -115,7 +115,14 @@ def nothing_acked_is_missed(copies: int, quorum: Callable[[Collection[int]], boo
         return Afr("mirror", children, self_heal_daemon=False, **options)
 
     for operation in (WRITEV, CREATE):
-        report = sweep(replicate, operation, copies, quorum=quorum, faults_max=1, invariants=("I01", "I02", "I07"))
+        report = sweep(
+            replicate,
+            operation,
+            copies,
+            quorum=quorum,
+            faults_max=1,
+            invariants=("acked-writes-kept", "no-stale-reads", "heal-converges"),
+        )
         assert not report.violations, str(report)
         assert report.acked > 0
 

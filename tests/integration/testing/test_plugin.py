@@ -26,7 +26,7 @@ def test_the_command_line_decides():
     found = []
     survives(lambda folder: (folder / "a").write_text("1"), lambda folder, _: found.append((folder / "a").read_text()))
     assert found == ["1"]
-    assert (asked.seed, asked.scenes) == (3, 7)
+    assert (asked.seed, asked.examples) == (3, 7)
 
 
 def test_a_volume_is_there_to_be_used(volume):

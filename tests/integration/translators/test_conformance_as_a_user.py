@@ -70,5 +70,5 @@ def test_a_broken_contract_in_the_other_process_is_this_tests_failure() -> None:
             check(lambda child: child, brick=lambda: brick(folder), only=[Contract(never)])
             return "kept"
 
-        with pytest.raises(AssertionError, match="1 of 1 contracts are broken"):
+        with pytest.raises(AssertionError, match="1 of 1 contracts are violated"):
             in_a_process_of_its_own(work)

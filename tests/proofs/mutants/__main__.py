@@ -4,8 +4,8 @@
 
 Each mutant breaks one function, mostly of cluster/afr, in the way a real replication system once had it, and names the
 hunt that must kill it. Unbroken code passes the same hunts. F01 and on number bugs that GlusterFS, mostly, once had and
-mended; those of storage/posix are in `tests.proofs.power_loss.mutants`. I01 and on, by which a hunt tells what it has
-found broken, are in `volgraph.testing.sweeps.invariants`.
+mended; those of storage/posix are in `tests.proofs.power_loss.mutants`. The invariants that a search reports are
+defined in `volgraph.testing.sweeps.invariants`.
 
 One of the historic bugs cannot be planted. F25 (a policy decides a split-brain by size, and sizes are equal): no policy
 decides here, a split-brain waits for a person.

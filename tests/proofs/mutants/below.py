@@ -57,7 +57,7 @@ async def a_listing_by_the_smallest_pages() -> None:
                 names += [entry.name for entry in entries]
                 offset = entries[-1].offset
             brick.release(fd)
-        must(sorted(names) == [b"1", b"2", b"3"], "I15", f"of three names were listed: {names}")
+        must(sorted(names) == [b"1", b"2", b"3"], "posix-semantics", f"of three names were listed: {names}")
 
 
 @contextmanager
@@ -92,8 +92,12 @@ async def a_server_that_says_nothing_any_more() -> None:
             for _ in range(3 * PING_SECONDS):
                 group.start_soon(asked)
                 await anyio.sleep(1)
-            must(bool(ended), "I22", f"a server that was silent for {3 * PING_SECONDS} s was not noticed")
-        must(ended[0] - silent <= PING_SECONDS + 1, "I22", f"it was noticed after {ended[0] - silent:.0f} s only")
+            must(bool(ended), "bounded-time", f"a server that was silent for {3 * PING_SECONDS} s was not noticed")
+        must(
+            ended[0] - silent <= PING_SECONDS + 1,
+            "bounded-time",
+            f"it was noticed after {ended[0] - silent:.0f} s only",
+        )
 
 
 def forgets_locks_and_says_nothing() -> AbstractContextManager[object]:
@@ -117,7 +121,7 @@ async def a_brick_that_goes_down_and_comes_back() -> None:
             await brick.writev(made, fd, b"x", 0)
         except OSError:
             return
-        must(False, "I21", "who has lost its lock writes on")
+        must(False, "sound-locks", "who has lost its lock writes on")
 
 
 BELOW = (

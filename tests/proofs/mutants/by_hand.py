@@ -84,8 +84,8 @@ async def a_file_put_into_a_copy_that_is_away() -> None:
         await one.make(b"made")
         await put(one, 1, b"photo")
         one.connections[1].come_up()
-        must((await one.afr.heal()).clean and one.alike, "I07", "it is not healed")
-        must(kept(one), "I29", "a file that somebody had put there was removed")
+        must((await one.afr.heal()).clean and one.alike, "heal-converges", "it is not healed")
+        must(kept(one), "no-lost-versions", "a file that somebody had put there was removed")
 
 
 def nobody_says_which_names_were_missed() -> AbstractContextManager[object]:
@@ -98,8 +98,8 @@ async def a_file_removed_while_a_copy_is_away() -> None:
         one.connections[1].go_down()
         await one.unlink(b"f")
         one.connections[1].come_up()
-        must((await one.afr.heal()).clean and one.alike, "I07", "it is not healed")
-        must(await refused(one.find(b"f")), "I11", "a file that was removed is there again")
+        must((await one.afr.heal()).clean and one.alike, "heal-converges", "it is not healed")
+        must(await refused(one.find(b"f")), "no-resurrection", "a file that was removed is there again")
 
 
 def whoever_removes_a_name_has_seen_all_that_stands_there() -> AbstractContextManager[object]:
@@ -115,7 +115,9 @@ async def a_file_put_in_the_place_of_one_that_is_removed() -> None:
         await put(one, 1, b"f")
         one.connections[1].come_up()
         await one.afr.unlink(one.call, Loc(fd.gfid, ROOT_GFID, b"f"))
-        must(kept(one), "I29", "a file that the caller had never seen was removed with the one it had seen")
+        must(
+            kept(one), "no-lost-versions", "a file that the caller had never seen was removed with the one it had seen"
+        )
 
 
 def only_one_copy_is_listed() -> AbstractContextManager[object]:
@@ -128,7 +130,7 @@ async def a_file_that_only_the_second_copy_has() -> None:
         fd = Fd(ROOT_GFID, is_dir=True)
         await one.afr.opendir(one.call, Loc(ROOT_GFID), fd)
         names = [entry.name for entry in (await one.afr.readdir(one.call, fd, 1 << 16, 0)).entries]
-        must(names == [b"photo"], "I29", "a file that one copy has is not listed")
+        must(names == [b"photo"], "no-lost-versions", "a file that one copy has is not listed")
 
 
 def equal_gfids_are_hard_links() -> AbstractContextManager[object]:
@@ -139,9 +141,9 @@ async def a_file_renamed_on_one_copy() -> None:
     async with stage(2, quorum_type="none") as (one,):
         await one.make(b"f", b"text")
         await one.bricks[1].rename(Call(), one.at(b"f"), one.at(b"g"))
-        must((await one.afr.heal(full=True)).clean and one.alike, "I07", "it is not healed")
+        must((await one.afr.heal(full=True)).clean and one.alike, "heal-converges", "it is not healed")
         await one.write_and_flush(await one.open(b"f"), b"new ")
-        must(one.on_disk(0, b"g") == b"text", "I29", "a write to one file changed another, too")
+        must(one.on_disk(0, b"g") == b"text", "no-lost-versions", "a write to one file changed another, too")
 
 
 def what_a_killed_heal_has_hidden_may_go() -> AbstractContextManager[object]:
@@ -156,8 +158,8 @@ async def a_file_that_only_a_killed_heal_has_left() -> None:
         fd = await one.make(b"f", BY_HAND)
         await one.bricks[1].rename(Call(), one.at(b"f"), one.at(PARKED_PREFIX + fd.gfid.hex().encode() + b"-f"))
         await one.bricks[0].unlink(Call(), one.at(b"f"))
-        must((await one.afr.heal(full=True)).clean and one.alike, "I07", "it is not healed")
-        must(kept(one), "I29", "a file that a killed heal had hidden is gone")
+        must((await one.afr.heal(full=True)).clean and one.alike, "heal-converges", "it is not healed")
+        must(kept(one), "no-lost-versions", "a file that a killed heal had hidden is gone")
 
 
 # --- bytes -----------------------------------------------------------------------------------------------------------
@@ -174,8 +176,8 @@ async def an_edit_on_a_copy_that_is_away() -> None:
         await one.write_and_flush(fd, b"new")
         await edited(one, 1, fd.gfid)
         one.connections[1].come_up()
-        must((await one.afr.heal()).clean and one.alike, "I07", "it is not healed")
-        must(kept(one), "I29", "what somebody wrote was overwritten")
+        must((await one.afr.heal()).clean and one.alike, "heal-converges", "it is not healed")
+        must(kept(one), "no-lost-versions", "what somebody wrote was overwritten")
 
 
 def nobody_says_what_a_heal_has_begun() -> AbstractContextManager[object]:
@@ -191,9 +193,9 @@ async def a_heal_that_is_broken_off() -> None:
         one.connections[1].refuses["writev"] = Fate(FateKind.ERROR, errno.EIO)
         await one.afr.heal()
         one.connections[1].refuses.clear()
-        must((await one.afr.heal()).clean and one.alike, "I07", "it is not healed")
+        must((await one.afr.heal()).clean and one.alike, "heal-converges", "it is not healed")
         names = sorted(one.bricks[0].store.image())
-        must(names == ["/", "/f"], "I07", f"what a heal has left is taken for an edit: {names}")
+        must(names == ["/", "/f"], "heal-converges", f"what a heal has left is taken for an edit: {names}")
 
 
 def a_copy_that_is_back_is_written_without_a_look() -> AbstractContextManager[object]:
@@ -208,7 +210,7 @@ async def a_write_before_the_heal_of_an_edited_copy() -> None:
         await edited(one, 1, fd.gfid)
         one.connections[1].come_up()
         await one.write_and_flush(await one.open(b"f"), b"###")
-        must(kept(one), "I29", "two versions were mixed")
+        must(kept(one), "no-lost-versions", "two versions were mixed")
 
 
 def who_removes_a_conflict_takes_all_versions() -> AbstractContextManager[object]:
@@ -218,7 +220,7 @@ def who_removes_a_conflict_takes_all_versions() -> AbstractContextManager[object
 async def conflicting(one: Person) -> Fd:
     fd = await one.make(b"f", b"old")
     await edited(one, 1, fd.gfid)
-    must(bool((await one.afr.heal(full=True)).split_brain), "I12", "two versions, and no conflict")
+    must(bool((await one.afr.heal(full=True)).split_brain), "split-brain-not-read", "two versions, and no conflict")
     return fd
 
 
@@ -226,7 +228,11 @@ async def a_conflict_that_is_removed() -> None:
     async with stage(2, quorum_type="none") as (one,):
         gfid = (await conflicting(one)).gfid
         await one.find(b"f")
-        must(await refused(one.afr.unlink(one.call, Loc(gfid, ROOT_GFID, b"f"))), "I12", "it was removed")
+        must(
+            await refused(one.afr.unlink(one.call, Loc(gfid, ROOT_GFID, b"f"))),
+            "split-brain-not-read",
+            "it was removed",
+        )
 
 
 def the_loser_of_a_conflict_is_gone() -> AbstractContextManager[object]:
@@ -237,8 +243,8 @@ async def a_conflict_that_is_decided() -> None:
     async with stage(2, quorum_type="none") as (one,):
         await conflicting(one)
         report = await one.afr.heal(policy=Policy.parse("source=b0", ["b0", "b1"]))
-        must(report.clean and one.alike, "I07", f"it is not decided: {report}")
-        must(kept(one), "I29", "the version that lost is gone")
+        must(report.clean and one.alike, "heal-converges", f"it is not decided: {report}")
+        must(kept(one), "no-lost-versions", "the version that lost is gone")
 
 
 def a_file_that_is_still_being_copied_is_a_version() -> AbstractContextManager[object]:
@@ -255,7 +261,11 @@ async def a_file_of_which_one_copy_is_shorter() -> None:
     async with stage(2, quorum_type="none") as (one,):
         fd = await one.make(b"f", b"all of it")
         await one.bricks[1].ftruncate(one.call, fd, 3)
-        must((await one.afr.heal(full=True)).clean and one.alike, "I07", "a beginning is taken for another version")
+        must(
+            (await one.afr.heal(full=True)).clean and one.alike,
+            "heal-converges",
+            "a beginning is taken for another version",
+        )
 
 
 # --- whole disks -----------------------------------------------------------------------------------------------------
@@ -293,7 +303,11 @@ async def a_copy_that_is_left_out() -> None:
         await afr.rmdir(Call(), Loc(parent=ROOT_GFID, name=b"1"))
     async with opened(stores) as afr:
         await afr.heal()
-        must(stores[0].image().keys() == stores[1].image().keys() == {"/"}, "I11", "a directory is there again")
+        must(
+            stores[0].image().keys() == stores[1].image().keys() == {"/"},
+            "no-resurrection",
+            "a directory is there again",
+        )
 
 
 def what_is_said_of_a_copy_goes_with_its_name() -> AbstractContextManager[object]:
@@ -308,7 +322,11 @@ async def a_copy_with_a_new_name() -> None:
         await made(afr, 2)
     async with opened(stores, names=("b0", "usb-disk")) as afr:
         await afr.lookup(Call(), ROOT_LOC)
-        must(afr.replicas.known_readable(ROOT_GFID) == {0}, "I08", "an old copy is read under its new name")
+        must(
+            afr.replicas.known_readable(ROOT_GFID) == {0},
+            "heal-from-good-source",
+            "an old copy is read under its new name",
+        )
 
 
 def a_disk_is_never_older_than_it_was() -> AbstractContextManager[object]:
@@ -323,7 +341,7 @@ async def a_disk_that_is_restored() -> None:
     async with opened(stores) as afr:
         await made(afr, 2)
     async with opened([stores[0], backup]) as afr:
-        must(afr.replicas.up == {0}, "I08", "an older state is taken for a good copy")
+        must(afr.replicas.up == {0}, "heal-from-good-source", "an older state is taken for a good copy")
 
 
 def each_copy_keeps_its_place_for_ever() -> AbstractContextManager[object]:
@@ -343,7 +361,7 @@ async def a_copy_that_is_forgotten_beside_a_program() -> None:
             await command.take_out("b0")
         for child in (0, 1, 2, 0, 1, 2):
             afr.monitor.probe(child)
-        must(afr.replicas.up == {0, 1, 2}, "I08", "a good copy is taken for an older state")
+        must(afr.replicas.up == {0, 1, 2}, "heal-from-good-source", "a good copy is taken for an older state")
 
 
 def a_copy_that_is_back_passes_no_milestone() -> AbstractContextManager[object]:
@@ -361,7 +379,7 @@ async def a_snapshot_that_is_put_back_soon() -> None:
         one.bricks[1].store = snapshot
         one.connections[1].come_up()
         await anyio.sleep(1)
-        must(1 not in one.afr.replicas.up, "I08", "an older state is taken for a good copy")
+        must(1 not in one.afr.replicas.up, "heal-from-good-source", "an older state is taken for a good copy")
 
 
 def all_on_an_old_disk_is_old() -> AbstractContextManager[object]:
@@ -382,9 +400,13 @@ async def an_edit_on_a_disk_that_is_restored() -> None:
         await afr.seams.clock.sleep(2)
         await afr.writev(Call(), Fd(gfid, os.O_RDWR), b"today's", 0)
         await afr.accept("b1")
-        must((await afr.heal(full=True)).clean, "I07", "it is not healed")
+        must((await afr.heal(full=True)).clean, "heal-converges", "it is not healed")
     found = [inode.content for inode in stores[0].image().values()]
-    must(BY_HAND in found and b"today's" in found, "I29", "what somebody wrote on the old disk was overwritten")
+    must(
+        BY_HAND in found and b"today's" in found,
+        "no-lost-versions",
+        "what somebody wrote on the old disk was overwritten",
+    )
 
 
 def a_disk_that_is_being_filled_knows_all_names() -> AbstractContextManager[object]:
@@ -408,7 +430,7 @@ async def old_files_on_a_disk_that_is_accepted() -> None:
             await afr.writev(Call(), Fd(file, os.O_RDWR), text, 0)
     async with opened([stores[0], stores[3]], seed=2) as afr:
         await afr.accept("b1", join=True)
-        must((await afr.heal(full=True)).clean, "I05", "nobody can read a file, as an old disk has another one")
+        must((await afr.heal(full=True)).clean, "sound-blame", "nobody can read a file, as an old disk has another one")
 
 
 BY_HAND_MUTANTS = (

@@ -75,7 +75,11 @@ async def clients_on_two_sides() -> None:
         one.connections[1].go_down()
         two.connections[0].go_down()
         await one.write_and_flush(fd, b"one")
-        must(await refused(two.write_and_flush(other, b"two")), "I12", "both sides of a partition were acked")
+        must(
+            await refused(two.write_and_flush(other, b"two")),
+            "split-brain-not-read",
+            "both sides of a partition were acked",
+        )
 
 
 # --- which copies a change counts on ---------------------------------------------------------------------------------
@@ -90,7 +94,7 @@ async def a_write_that_only_a_stale_copy_takes() -> None:
     """The client that writes it knows of no stale copy: another one has left it behind."""
     async with stage(2, clients=2, quorum_type="none") as (other, one):
         fd = await one.make(b"f", b"old")
-        must(await one.read(fd) == b"old", "I01", "what was acked is not read")
+        must(await one.read(fd) == b"old", "acked-writes-kept", "what was acked is not read")
         other.connections[1].go_down()
         await other.write_and_flush(fd, b"one")
         other.connections[1].come_up()
@@ -98,8 +102,8 @@ async def a_write_that_only_a_stale_copy_takes() -> None:
         lost = await refused(one.write_and_flush(fd, b"two"))
         one.connections[0].refuses.clear()
         marks = one.marks(fd.gfid)
-        must("trusted.afr.b0" not in marks[1], "I05", f"the last good copy is blamed too: {marks}")
-        must(await other.read(fd) == (b"one" if lost else b"two"), "I01", "what was acked is not read")
+        must("trusted.afr.b0" not in marks[1], "sound-blame", f"the last good copy is blamed too: {marks}")
+        must(await other.read(fd) == (b"one" if lost else b"two"), "acked-writes-kept", "what was acked is not read")
 
 
 @contextmanager
@@ -142,7 +146,7 @@ async def two_writes_that_each_miss_another_copy() -> None:
             connection.decide = connection._decide
             connection.before.clear()
         await one.afr.flush(one.call, fd)
-        must(bool(failed), "I01", f"both writes were acked, and no copy has both: {one.marks(fd.gfid)}")
+        must(bool(failed), "acked-writes-kept", f"both writes were acked, and no copy has both: {one.marks(fd.gfid)}")
 
 
 @contextmanager
@@ -192,9 +196,9 @@ def one_error_everywhere_is_doubt() -> AbstractContextManager[object]:
 async def a_name_that_is_taken() -> None:
     async with stage(2, quorum_type="none") as (one,):
         await one.make(b"f")
-        must(await refused(one.make(b"f")), "I15", "one name was made twice")
+        must(await refused(one.make(b"f")), "posix-semantics", "one name was made twice")
         await one.afr.rest()
-        must(not one.marked, "I06", f"the copies are alike, and are marked: {one.marks(ROOT_GFID)}")
+        must(not one.marked, "differences-recorded", f"the copies are alike, and are marked: {one.marks(ROOT_GFID)}")
 
 
 def who_is_down_has_not_refused() -> AbstractContextManager[object]:
@@ -213,15 +217,19 @@ async def disks_that_are_full() -> None:
         one.connections[2].go_down()
         for connection in one.connections[:2]:
             connection.refuses["create"] = failing(errno.ENOSPC)
-        must(await refused(one.make(b"f")), "I04", "a file was made on full disks")
+        must(await refused(one.make(b"f")), "quorum-in-every-phase", "a file was made on full disks")
         for connection in one.connections[:2]:
             connection.refuses.clear()
         await one.afr.rest()
-        must(not one.marked, "I06", f"both disks refused alike, and the directory is marked: {one.marks(ROOT_GFID)}")
+        must(
+            not one.marked,
+            "differences-recorded",
+            f"both disks refused alike, and the directory is marked: {one.marks(ROOT_GFID)}",
+        )
         await one.unlink(b"x")
         one.connections[2].come_up()
-        must((await one.afr.heal()).clean and one.alike, "I07", "the copies are not healed")
-        must(await refused(one.find(b"x")), "I11", "a file that was deleted is back")
+        must((await one.afr.heal()).clean and one.alike, "heal-converges", "the copies are not healed")
+        must(await refused(one.find(b"x")), "no-resurrection", "a file that was deleted is back")
 
 
 @contextmanager

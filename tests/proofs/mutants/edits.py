@@ -33,7 +33,7 @@ async def a_folder_is_encrypted_on_one_disk() -> None:
             await edited(one, 1, fd, b"encrypted")
         await anyio.sleep(5)
         await one.afr.heal(full=True)
-        must(one.on_disk(0, b"f0") == b"work", "I29", "what has befallen one disk is copied to the other")
+        must(one.on_disk(0, b"f0") == b"work", "no-lost-versions", "what has befallen one disk is copied to the other")
 
 
 def whatever_a_brick_remembers_counts() -> AbstractContextManager[object]:
@@ -61,7 +61,7 @@ async def a_disk_is_put_back_together_with_what_it_remembers() -> None:
         await brick.setattr(Call(), Loc(fd.gfid), NewAttributes(mtime_ns=copied.mtime_ns))
         brick.store.last_equal._rows = remembered
         await one.afr.heal(full=True)
-        must(one.on_disk(0, b"f") == b"first", "I29", "an older state has replaced the present one")
+        must(one.on_disk(0, b"f") == b"first", "no-lost-versions", "an older state has replaced the present one")
 
 
 def nobody_writes_for_long() -> AbstractContextManager[object]:
@@ -83,7 +83,7 @@ async def a_file_is_copied_to_one_disk_for_a_while() -> None:
             group.start_soon(copy)
             await anyio.sleep(1)
             await one.afr.heal(full=True)
-            must(one.on_disk(0, b"f") == b"old", "I29", "half a file has replaced a whole one")
+            must(one.on_disk(0, b"f") == b"old", "no-lost-versions", "half a file has replaced a whole one")
 
 
 EDITS = (

@@ -24,9 +24,9 @@ async def a_rename_after_half_a_rename(looks_first):
                 await one.find(b"new")
             await one.rename(b"new", b"done")
         report = await one.afr.heal()
-        must(report.clean and one.alike, "I07", f"it is not healed: {report}")
+        must(report.clean and one.alike, "heal-converges", f"it is not healed: {report}")
         names = sorted(one.bricks[0].store.image().keys() - {"/"})
-        must(len(names) == 1, "I14", f"the file has these names: {names}")
+        must(len(names) == 1, "atomic-entries", f"the file has these names: {names}")
 
 
 HALF_MADE = (

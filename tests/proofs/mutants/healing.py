@@ -15,7 +15,7 @@ from tests.proofs.mutants.stage import Person, stage
 from tests.proofs.operations_many_files import WRITE_THREE
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, Loc, NewAttributes, State
 from volgraph.testing.runtime.network import simulated
-from volgraph.testing.sweeps.injection import OK, Fated, failing, short
+from volgraph.testing.sweeps.injection import OK, FaultInjector, failing, short
 from volgraph.translators.cluster.afr import Afr, quorum
 from volgraph.translators.cluster.afr.changelog import Changelog, Kind, clear
 from volgraph.translators.cluster.afr.heal import batch, context, entry
@@ -54,8 +54,8 @@ async def a_heal_while_one_is_away() -> None:
         await one.make(b"n", b"new")
         await one.afr.heal()
         one.connections[2].come_up()
-        must((await one.afr.heal()).clean, "I07", "the third copy is not healed")
-        must(one.alike, "I06", "a name stands for two objects, and no mark says so")
+        must((await one.afr.heal()).clean, "heal-converges", "the third copy is not healed")
+        must(one.alike, "differences-recorded", "a name stands for two objects, and no mark says so")
 
 
 @contextmanager
@@ -74,7 +74,7 @@ async def a_new_disk_whose_only_accuser_goes_away() -> None:
     for exchanged in (False, True):
         stores[2] = MemoryStore() if exchanged else stores[2]
         bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
-        children = [Fated(f"b{number}", [brick]) for number, brick in enumerate(bricks)]
+        children = [FaultInjector(f"b{number}", [brick]) for number, brick in enumerate(bricks)]
         top = Afr("mirror", children, read_subvolume="b2", self_heal_daemon=False)
         async with Graph(top, simulated(0)) as graph:
             await graph.heard_from_all(30)
@@ -85,7 +85,7 @@ async def a_new_disk_whose_only_accuser_goes_away() -> None:
             await graph.heard_from_all(30)
             children[0].go_down()
             mode = (await top.stat(Call(), ROOT_LOC)).iatt.mode & 0o7777
-            must(mode == 0o700, "I08", "a disk that is yet to be filled was taken for a good copy")
+            must(mode == 0o700, "heal-from-good-source", "a disk that is yet to be filled was taken for a good copy")
 
 
 def who_blames_nobody_is_not_believed() -> AbstractContextManager[object]:
@@ -106,8 +106,8 @@ async def two_that_blame_each_other_and_one_that_blames_nobody() -> None:
             await one.mark(child, fd.gfid, {f"trusted.afr.b{1 - child}": b"\0\0\0\1" + bytes(8)})
             await one.bricks[child].writev(one.call, fd, b"lie%d" % child, 0)
         report = await one.afr.heal()
-        must(report.clean, "I07", f"the third is right, and is not believed: {report}")
-        must(one.alike and one.on_disk(0, b"f") == b"true", "I08", "one of the two was believed")
+        must(report.clean, "heal-converges", f"the third is right, and is not believed: {report}")
+        must(one.alike and one.on_disk(0, b"f") == b"true", "heal-from-good-source", "one of the two was believed")
 
 
 def half_written_files_count_as_whole() -> AbstractContextManager[object]:
@@ -125,7 +125,9 @@ async def a_half_filled_disk_whose_only_accuser_goes_away() -> None:
     stores = [MemoryStore() for _ in range(2)]
     for exchanged in (False, True):
         stores[1] = MemoryStore() if exchanged else stores[1]
-        children = [Fated(f"b{number}", [Memory(f"m{number}", store=store)]) for number, store in enumerate(stores)]
+        children = [
+            FaultInjector(f"b{number}", [Memory(f"m{number}", store=store)]) for number, store in enumerate(stores)
+        ]
         top = Afr("mirror", children, self_heal_daemon=False)
         async with Graph(top, simulated(0)) as graph:
             await graph.heard_from_all(30)
@@ -136,7 +138,11 @@ async def a_half_filled_disk_whose_only_accuser_goes_away() -> None:
                 continue
             await top.accept("b1")
             children[0].go_down()
-            must(top.state is not State.UP, "I08", "an empty disk serves alone, as if its files had been removed")
+            must(
+                top.state is not State.UP,
+                "heal-from-good-source",
+                "an empty disk serves alone, as if its files had been removed",
+            )
 
 
 def a_part_of_a_file_counts_as_whole() -> AbstractContextManager[object]:
@@ -151,7 +157,7 @@ async def a_full_disk_that_is_left_alone() -> None:
         one.connections[1].refuses.clear()
         one.connections[0].go_down()
         with suppress(OSError):
-            must(await one.read(fd) == b"whole", "I01", "a part of the file is read")
+            must(await one.read(fd) == b"whole", "acked-writes-kept", "a part of the file is read")
 
 
 def what_was_said_of_another_disk_is_believed() -> AbstractContextManager[object]:
@@ -162,7 +168,7 @@ async def a_disk_that_is_back_after_another_one_had_its_place() -> None:
     good, other = MemoryStore(), MemoryStore()
     for first, accepted in ((good, False), (MemoryStore(), True), (good, True)):
         bricks = [Memory("m0", store=first), Memory("m1", store=other)]
-        children = [Fated(f"b{number}", [brick]) for number, brick in enumerate(bricks)]
+        children = [FaultInjector(f"b{number}", [brick]) for number, brick in enumerate(bricks)]
         top = Afr("mirror", children, quorum_type="none", self_heal_daemon=False)
         async with Graph(top, simulated(0)) as graph:
             await graph.heard_from_all(30)
@@ -179,7 +185,7 @@ async def a_disk_that_is_back_after_another_one_had_its_place() -> None:
             if first is not good:
                 continue
             held = [each.content for each in good.image().values()]
-            must(b"new" in held, "I29", "what this disk alone had is overwritten, and kept nowhere")
+            must(b"new" in held, "no-lost-versions", "what this disk alone had is overwritten, and kept nowhere")
 
 
 def what_was_missed_in_a_removed_directory_stays_on_record() -> AbstractContextManager[object]:
@@ -190,7 +196,7 @@ async def a_disk_that_brings_back_a_directory_removed_before_its_successor_came(
     old, other, album = MemoryStore(), MemoryStore(), Loc(parent=ROOT_GFID, name=b"album")
     for first in (old, MemoryStore(), old):
         bricks = [Memory("m0", store=first), Memory("m1", store=other)]
-        children = [Fated(f"b{number}", [brick]) for number, brick in enumerate(bricks)]
+        children = [FaultInjector(f"b{number}", [brick]) for number, brick in enumerate(bricks)]
         top = Afr("mirror", children, quorum_type="none", self_heal_daemon=False)
         async with Graph(top, simulated(0)) as graph:
             await graph.heard_from_all(30)
@@ -205,7 +211,7 @@ async def a_disk_that_brings_back_a_directory_removed_before_its_successor_came(
             await top.accept("b0")
             await top.heal(full=True)
     held = [len(store.image()) for store in (old, other)]
-    must(held == [3, 3], "I29", f"the directory came back, and its file was removed: {held}")
+    must(held == [3, 3], "no-lost-versions", f"the directory came back, and its file was removed: {held}")
 
 
 HEALING = (

@@ -23,7 +23,7 @@ from volgraph.translators.cluster.afr import Afr, journal
 Hunt = Callable[[], str]
 """Returns what is broken, with the id of the invariant first; "" if nothing is."""
 SECONDS_MAX = 60.0
-"""The virtual time in which a scenario must end (I22: everything ends within a bound of time)."""
+"""The virtual time in which a scenario must end (bounded-time: everything ends within a bound of time)."""
 
 
 @attrs.frozen
@@ -110,9 +110,9 @@ def _played(play: Callable[[], Coroutine[Any, Any, None]]) -> str:
         if isinstance(error, Broken):
             return str(error)
         if isinstance(error, (SimDeadlock, TimeoutError)):
-            return f"I22: the scenario does not end: {error}"
+            return f"bounded-time: the scenario does not end: {error}"
         if isinstance(error, OSError):
-            return f"I01: a fop failed without need: {error}"
+            return f"acked-writes-kept: a fop failed without need: {error}"
         raise
     return ""
 

@@ -50,7 +50,9 @@ async def a_disk_that_loses_power() -> None:
         one.bricks[1].crash("synced")
         one.bricks[1].restart()
         must(
-            one.alike or any(one.marks(fd.gfid)), "I28", "a copy lost what it was thought to have, and no mark says so"
+            one.alike or any(one.marks(fd.gfid)),
+            "fsync-durable",
+            "a copy lost what it was thought to have, and no mark says so",
         )
 
 
@@ -82,8 +84,8 @@ async def a_writer_that_loses_the_first_copy() -> None:
         two.connections[1].go_down()
         await two.write_and_flush(await two.open(b"f"), b"newer")
         two.connections[1].come_up()
-        must((await two.afr.heal()).clean, "I05", "each copy blames the other, though one has everything")
-        must(two.alike and two.on_disk(1, b"f") == b"newer", "I07", "it is not healed")
+        must((await two.afr.heal()).clean, "sound-blame", "each copy blames the other, though one has everything")
+        must(two.alike and two.on_disk(1, b"f") == b"newer", "heal-converges", "it is not healed")
 
 
 def close_leaves_the_marks() -> AbstractContextManager[object]:
@@ -98,7 +100,9 @@ async def a_file_that_is_closed() -> None:
         fd = await one.make(b"f", b"old")
         await one.write_and_flush(fd, b"new")
         must(
-            not one.marked, "I06", f"the file is closed, the copies are alike, and marks are left: {one.marks(fd.gfid)}"
+            not one.marked,
+            "differences-recorded",
+            f"the file is closed, the copies are alike, and marks are left: {one.marks(fd.gfid)}",
         )
 
 
@@ -122,7 +126,11 @@ async def appending_where_a_copy_lags_behind() -> None:
         await one.write_and_flush(fd, b"two ")
         one.connections[1].come_up()
         await one.write_and_flush(fd, b"three")
-        must(await one.read(fd) == b"one two three", "I01", f"appended bytes overwrote others: {await one.read(fd)!r}")
+        must(
+            await one.read(fd) == b"one two three",
+            "acked-writes-kept",
+            f"appended bytes overwrote others: {await one.read(fd)!r}",
+        )
 
 
 # --- healing ---------------------------------------------------------------------------------------------------------
@@ -159,8 +167,8 @@ async def two_copies_against_one() -> None:
         await one.mark(2, fd.gfid, {"trusted.afr.b0": blame, "trusted.afr.b1": blame})
         await one.bricks[2].writev(one.call, fd, b"lies", 0)
         report = await one.afr.heal()
-        must(report.clean, "I07", f"two agree against one, and are not believed: {report}")
-        must(one.on_disk(2, b"f") == b"true", "I08", "the one was believed")
+        must(report.clean, "heal-converges", f"two agree against one, and are not believed: {report}")
+        must(one.on_disk(2, b"f") == b"true", "heal-from-good-source", "the one was believed")
 
 
 # --- disks that are exchanged ----------------------------------------------------------------------------------------
@@ -181,7 +189,7 @@ async def a_disk_that_was_replaced() -> None:
             await graph.up(30)
             new = Call(xdata={"gfid-req": Gfid(bytes([1 + exchanged]) * 16)})
             await top.mkdir(new, Loc(parent=ROOT_GFID, name=b"%d" % exchanged), 0o755, 0)
-    must(len(stores[1].inodes) == 1, "I08", "an empty disk was taken for a good copy, and written to")
+    must(len(stores[1].inodes) == 1, "heal-from-good-source", "an empty disk was taken for a good copy, and written to")
 
 
 KEEPING = (

@@ -62,12 +62,16 @@ async def a_heal_beside_a_write_that_comes_late() -> None:
         one.connections[1].before["writev"] = LATE_SECONDS
         await one.write_and_flush(fd, b"late!")
         await one.write_and_flush(fd, b"newer")
-        must(two.on_disk(0, b"f") == b"newer", "I01", "what was acked is not there")
+        must(two.on_disk(0, b"f") == b"newer", "acked-writes-kept", "what was acked is not there")
         await two.afr.heal()
         await anyio.sleep(LATE_SECONDS)
-        must(two.on_disk(1, b"f") != b"late!" or two.marked, "I06", "what came late landed on what was healed")
-        must((await two.afr.heal()).clean and two.on_disk(1, b"f") == b"newer", "I07", "it is not healed")
-        must(two.locks == 0, "I21", f"{two.locks} locks are left")
+        must(
+            two.on_disk(1, b"f") != b"late!" or two.marked,
+            "differences-recorded",
+            "what came late landed on what was healed",
+        )
+        must((await two.afr.heal()).clean and two.on_disk(1, b"f") == b"newer", "heal-converges", "it is not healed")
+        must(two.locks == 0, "sound-locks", f"{two.locks} locks are left")
 
 
 @contextmanager
@@ -96,7 +100,7 @@ async def a_silent_child_that_was_started_anew() -> None:
         await anyio.sleep(0.1)
         for fop in ("writev", "finodelk", "fxattrop", "lk"):
             one.connections[1].before[fop] = 10 * LATE_SECONDS
-        must(await refused(one.write(mine, b"mine")), "I21", "who has lost its lock writes on")
+        must(await refused(one.write(mine, b"mine")), "sound-locks", "who has lost its lock writes on")
         await two.write(theirs, b"text")
 
 

@@ -16,7 +16,7 @@ from tests.proofs.mutants.stage import stage
 from volgraph.graph import Call, Event, Fd, Flock, Gfid, Graph, Loc, LockCommand, LockType, NewAttributes
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.simulation.plan import brick
-from volgraph.testing.sweeps.injection import REQUEST_LOST, Fated, failing
+from volgraph.testing.sweeps.injection import REQUEST_LOST, FaultInjector, failing
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.assembly import Assembly
 from volgraph.translators.cluster.afr.locks.internal import EntryLock
@@ -50,9 +50,9 @@ async def disks_that_are_full_for_a_moment() -> None:
         for connection in one.connections:
             connection.refuses["writev"] = failing(errno.ENOSPC)
         connection.refuses["writev"] = failing(errno.EDQUOT)
-        must(await refused(one.write(fd, b"new")), "I04", "written to full disks")
+        must(await refused(one.write(fd, b"new")), "quorum-in-every-phase", "written to full disks")
         await one.afr.flush(one.call, fd)
-        must(one.locks == 0, "I21", f"{one.locks} locks are left")
+        must(one.locks == 0, "sound-locks", f"{one.locks} locks are left")
 
 
 @contextmanager
@@ -74,7 +74,7 @@ async def locks_that_are_answered_at_once() -> None:
         fd = await one.make(b"f", b"text")
         await one.write_and_flush(fd, b"TEXT")
         await anyio.sleep(2)
-        must(one.locks == 0, "I21", f"{one.locks} locks are left")
+        must(one.locks == 0, "sound-locks", f"{one.locks} locks are left")
 
 
 @contextmanager
@@ -94,7 +94,7 @@ async def locks_that_are_lost_once() -> None:
         fd = await one.make(b"f", b"old")
         for connection in one.connections:
             connection.refuses["finodelk"] = REQUEST_LOST
-        must(await refused(one.write(fd, b"new")), "I04", "written without a lock")
+        must(await refused(one.write(fd, b"new")), "quorum-in-every-phase", "written without a lock")
         for connection in one.connections:
             connection.refuses.clear()
         await one.write(fd, b"new")
@@ -121,7 +121,7 @@ async def two_changes_that_overtake_each_other() -> None:
             await anyio.sleep(1.0)
             first.before["setattr"], second.before["setattr"] = 0.0, 2.0
             group.start_soon(change, 0o640)
-        must(one.alike or one.marked, "I06", "two changes were made in another order on each copy")
+        must(one.alike or one.marked, "differences-recorded", "two changes were made in another order on each copy")
 
 
 def names_that_overlap_do_not_wait() -> AbstractContextManager[object]:
@@ -138,7 +138,11 @@ async def a_name_that_is_removed_and_made_again() -> None:
             await anyio.sleep(1.0)
             group.start_soon(one.make, b"n")
         await one.afr.rest()
-        must(one.alike and not one.marked, "I06", "a name was made on one copy before it was removed there")
+        must(
+            one.alike and not one.marked,
+            "differences-recorded",
+            "a name was made on one copy before it was removed there",
+        )
 
 
 def a_child_that_was_away_takes_part_still() -> AbstractContextManager[object]:
@@ -161,7 +165,7 @@ async def children_that_are_away_for_a_moment() -> None:
                 group.start_soon(person.write, open_fd, data)
         for person, open_fd in ((one, fd), (two, other)):
             await person.afr.flush(person.call, open_fd)
-        must(one.alike or one.marked, "I06", "a client wrote without the locks that it had lost")
+        must(one.alike or one.marked, "differences-recorded", "a client wrote without the locks that it had lost")
 
 
 # --- waiting ---------------------------------------------------------------------------------------------------------
@@ -211,7 +215,7 @@ def waits_for_every_child() -> AbstractContextManager[object]:
     return mock.patch.object(Assembly, "_notify_parents", late)
 
 
-class Silent(Fated):
+class Silent(FaultInjector):
     """A child that never says whether it is up."""
 
     def notify(self, event: Event) -> None:
@@ -220,12 +224,14 @@ class Silent(Fated):
 
 async def a_child_that_says_nothing() -> None:
     stores = [MemoryStore() for _ in range(3)]
-    for third in (Fated, Silent):  # at first all are needed, to make them known to each other
-        kinds: list[type[Fated]] = [Fated, Fated, third]
+    for third in (FaultInjector, Silent):  # at first all are needed, to make them known to each other
+        kinds: list[type[FaultInjector]] = [FaultInjector, FaultInjector, third]
         bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
         children = [kind(f"b{number}", [brick]) for number, (kind, brick) in enumerate(zip(kinds, bricks, strict=True))]
         async with Graph(Afr("mirror", children, self_heal_daemon=False), simulated(0)) as graph:
-            must(await graph.up(wait=30), "I22", "two children of three are up, and the afr waits for the third")
+            must(
+                await graph.up(wait=30), "bounded-time", "two children of three are up, and the afr waits for the third"
+            )
 
 
 # --- applications' locks ---------------------------------------------------------------------------------------------
@@ -274,7 +280,7 @@ async def a_lock_while_children_go_and_come() -> None:
                 person.connections[child].come_up()
             await anyio.sleep(1)
         taken = not await refused(two.afr.lk(two.call, other, LockCommand.SET, Flock(LockType.WRITE)))
-        must(not taken, "I21", "another client got what a quorum held all the time")
+        must(not taken, "sound-locks", "another client got what a quorum held all the time")
         await one.write_and_flush(fd, b"TEXT")
 
 
@@ -289,7 +295,9 @@ async def a_lock_that_a_quorum_has_forgotten() -> None:
         await two.afr.lk(two.call, other, LockCommand.SET, Flock(LockType.WRITE))
         for child in (0, 1):
             one.connections[child].come_up()
-        must(await refused(one.write(fd, b"mine")), "I21", "two clients write, and each has locked out the other")
+        must(
+            await refused(one.write(fd, b"mine")), "sound-locks", "two clients write, and each has locked out the other"
+        )
         await two.write_and_flush(other, b"mine")
 
 
@@ -304,7 +312,7 @@ async def a_folder_that_one_copy_gets_later() -> None:
             tasks.start_soon(one.afr.mkdir, one.call.with_xdata({"gfid-req": new}), place, 0o755, 0)
             await anyio.sleep(0.5)
             await two.afr.rmdir(two.call, Loc(new, folder, b"new"), 0)
-        must(not two.marked, "I06", "a copy is blamed that has missed nothing")
+        must(not two.marked, "differences-recorded", "a copy is blamed that has missed nothing")
 
 
 def leaves_out_who_comes_late() -> AbstractContextManager[object]:

@@ -59,14 +59,14 @@ async def blame_that_a_loss_of_power_brings_back() -> None:
         await one.write_and_flush(fd, b"TEXT")
         await pin(one, fd, 1)
         one.connections[0].come_up()
-        must((await one.afr.heal()).clean, "I07", "it is not healed")
+        must((await one.afr.heal()).clean, "heal-converges", "it is not healed")
         one.connections[1].go_down()
         one.bricks[1].crash("synced")
         await one.write_and_flush(fd, b"more")
         one.bricks[1].restart()
         one.connections[1].come_up()
         report = await one.afr.heal(full=True)
-        must(report.clean and one.alike, "I07", f"blame that was taken back has come back: {report}")
+        must(report.clean and one.alike, "heal-converges", f"blame that was taken back has come back: {report}")
 
 
 # --- who is suspect above --------------------------------------------------------------------------------------------
@@ -112,12 +112,12 @@ async def _what_a_pair_has_lost(above: Above) -> None:
         lose_power(one, 0)
         one.connections[1].come_up()
         await afrs[1].graph.heard_from_all(WAIT_SECONDS)
-        must(await one.read(fd) == b"textmore", "I02", "what a pair has lost was read from it")
+        must(await one.read(fd) == b"textmore", "no-stale-reads", "what a pair has lost was read from it")
         for afr in afrs:
-            must((await afr.heal(full=True)).clean, "I07", f"{afr.name} is not healed")
+            must((await afr.heal(full=True)).clean, "heal-converges", f"{afr.name} is not healed")
         left = {bytes(one.bricks[child].image()["/f"].content) for child in (0, 1, 3)}
-        must(left == {b"textmore"}, "I06", f"the copies differ for good, and no mark says so: {left}")
-        must(not any(brick.store.suspect for brick in one.bricks), "I07", "a brick stays suspect")
+        must(left == {b"textmore"}, "differences-recorded", f"the copies differ for good, and no mark says so: {left}")
+        must(not any(brick.store.suspect for brick in one.bricks), "heal-converges", "a brick stays suspect")
 
 
 async def what_a_pair_has_lost_that_it_acked_alone() -> None:
@@ -146,10 +146,10 @@ async def attributes_that_a_copy_beside_a_good_one_has_lost() -> None:
         await one.afr.rest()
         lose_power(one, 0)
         await pair.graph.heard_from_all(WAIT_SECONDS)
-        must((await top.heal(full=True)).clean, "I07", "it is not healed")
-        must(not one.bricks[0].store.suspect, "I07", "a brick stays suspect")
+        must((await top.heal(full=True)).clean, "heal-converges", "it is not healed")
+        must(not one.bricks[0].store.suspect, "heal-converges", "a brick stays suspect")
         first, second = (one.bricks[child].image()["/f"] for child in (0, 1))
-        must(first == second, "I06", "the copies of the pair differ for good, and no mark says so")
+        must(first == second, "differences-recorded", "the copies of the pair differ for good, and no mark says so")
 
 
 # --- what a suspect has at a name -------------------------------------------------------------------------------------
@@ -166,7 +166,7 @@ async def a_file_that_was_removed() -> None:
         await one.unlink(b"f")
         lose_power(one, 2)
         one.connections[1].go_down()
-        must(await refused(one.find(b"f")), "I11", "a file that was removed is found")
+        must(await refused(one.find(b"f")), "no-resurrection", "a file that was removed is found")
 
 
 def what_is_older_than_on_record_is_by_hand() -> AbstractContextManager[object]:
@@ -182,8 +182,8 @@ async def a_file_that_was_removed_while_its_last_bytes_were_lost() -> None:
         await one.unlink(b"f")
         one.connections[2].come_up()
         lose_power(one, 2)
-        must((await one.afr.heal(full=True)).clean, "I07", "it is not healed")
-        must(await refused(one.find(b"f")), "I11", "a file that was removed is back on all copies")
+        must((await one.afr.heal(full=True)).clean, "heal-converges", "it is not healed")
+        must(await refused(one.find(b"f")), "no-resurrection", "a file that was removed is back on all copies")
 
 
 # --- what is owed to a suspect ---------------------------------------------------------------------------------------
@@ -210,14 +210,18 @@ async def a_suspect_that_goes_on_alone() -> None:
         await pin(one, fd, 0, 1)
         lose_power(one, 0)
         one.connections[1].refuses["readv"] = failing(errno.EIO)
-        must(not (await one.afr.heal(full=True)).clean, "I07", "it was healed from what cannot be read")
+        must(not (await one.afr.heal(full=True)).clean, "heal-converges", "it was healed from what cannot be read")
         one.connections[1].refuses.clear()
         one.connections[1].go_down()
         await one.write_and_flush(fd, b"TEXT")
         one.connections[1].come_up()
         report = await one.afr.heal(full=True)
-        must(report.clean and one.alike, "I07", f"what it took alone stands against what was owed to it: {report}")
-        must(await one.read(fd) == b"TEXT", "I01", "what it took alone is lost")
+        must(
+            report.clean and one.alike,
+            "heal-converges",
+            f"what it took alone stands against what was owed to it: {report}",
+        )
+        must(await one.read(fd) == b"TEXT", "acked-writes-kept", "what it took alone is lost")
 
 
 POWER = (

@@ -43,7 +43,7 @@ async def an_open_that_most_refuse() -> None:
         await one.make(b"f", b"text")
         for connection in one.connections[1:]:
             connection.refuses["open"] = failing(errno.EIO)
-        must(await refused(one.open(b"f")), "I04", "a file was opened on one copy of three")
+        must(await refused(one.open(b"f")), "quorum-in-every-phase", "a file was opened on one copy of three")
 
 
 def whoever_lacks_a_name_is_right() -> AbstractContextManager[object]:
@@ -63,7 +63,7 @@ async def a_name_that_one_copy_missed() -> None:
         await two.find(b"known")
         one.connections[0].go_down()
         await one.make(b"f")
-        must(not await refused(two.find(b"f")), "I02", "a name that was made is not found")
+        must(not await refused(two.find(b"f")), "no-stale-reads", "a name that was made is not found")
 
 
 def split_brain_is_no_error() -> AbstractContextManager[object]:
@@ -74,7 +74,11 @@ async def opening_what_is_split() -> None:
     async with stage(2, quorum_type="none") as (one,):
         fd = await one.make(b"f", b"text")
         await blamed_by_each_other(one, fd.gfid, Kind.DATA)
-        must(await refused(one.open(b"f", os.O_RDWR | os.O_APPEND)), "I12", "a file in split-brain was opened")
+        must(
+            await refused(one.open(b"f", os.O_RDWR | os.O_APPEND)),
+            "split-brain-not-read",
+            "a file in split-brain was opened",
+        )
 
 
 def blame_for_attributes_does_not_count() -> AbstractContextManager[object]:
@@ -93,7 +97,11 @@ async def reading_what_is_split_in_attributes() -> None:
         one.connections[1].go_down()
         one.connections[1].come_up()
         await blamed_by_each_other(one, fd.gfid, Kind.METADATA)
-        must(await refused(one.read(fd)), "I12", "contents were read though nobody knows whose owner is right")
+        must(
+            await refused(one.read(fd)),
+            "split-brain-not-read",
+            "contents were read though nobody knows whose owner is right",
+        )
 
 
 @contextmanager
@@ -113,7 +121,11 @@ async def one_disk_that_is_sick() -> None:
     async with stage(3) as (one,):
         await one.make(b"f", b"text")
         one.connections[1].refuses["lookup"] = failing(errno.EIO)
-        must(not await refused(one.find(b"f")), "I15", "two good copies of three are not enough to find a file")
+        must(
+            not await refused(one.find(b"f")),
+            "posix-semantics",
+            "two good copies of three are not enough to find a file",
+        )
 
 
 def a_lookup_is_never_strict() -> AbstractContextManager[object]:
@@ -125,14 +137,16 @@ async def a_write_that_failed_is_looked_up() -> None:
         fd = await one.make(b"f", b"old")
         for connection in one.connections[1:]:
             connection.refuses["writev"] = failing(errno.EIO)
-        must(await refused(one.write(fd, b"newer")), "I04", "a write succeeded on one copy of three")
+        must(await refused(one.write(fd, b"newer")), "quorum-in-every-phase", "a write succeeded on one copy of three")
         for connection in one.connections:
             connection.go_down()
         two.connections[2].go_down()
         size = (await two.find(b"f")).size
         two.connections[2].come_up()
         two.connections[0].go_down()
-        must((await two.find(b"f")).size == size, "I03", "a write that failed was seen, and then it was gone")
+        must(
+            (await two.find(b"f")).size == size, "monotonic-reads", "a write that failed was seen, and then it was gone"
+        )
 
 
 def what_was_certain_stays_so() -> AbstractContextManager[object]:
@@ -147,10 +161,14 @@ async def a_write_that_fails_while_a_read_is_on_its_way() -> None:
             connection.refuses["writev"] = failing(errno.EIO)
         seen = two.afr.tasks.start(two.read(theirs))
         await two.afr.seams.clock.sleep(0.5)
-        must(await refused(one.write(fd, b"new")), "I04", "a write succeeded on one copy of three")
+        must(await refused(one.write(fd, b"new")), "quorum-in-every-phase", "a write succeeded on one copy of three")
         for connection in one.connections:
             connection.go_down()
-        must(await seen == await two.read(theirs), "I03", "a write that failed was read, and then it was gone")
+        must(
+            await seen == await two.read(theirs),
+            "monotonic-reads",
+            "a write that failed was read, and then it was gone",
+        )
 
 
 # --- what is known of copies -----------------------------------------------------------------------------------------
@@ -166,7 +184,7 @@ async def a_write_that_the_read_child_missed() -> None:
         await one.read(fd)
         one.connections[0].refuses["writev"] = failing(errno.EIO)
         await one.write(fd, b"new")
-        must(await one.read(fd) == b"new", "I02", "read from a copy that has just missed a write")
+        must(await one.read(fd) == b"new", "no-stale-reads", "read from a copy that has just missed a write")
 
 
 @contextmanager
@@ -190,7 +208,7 @@ async def a_stale_copy_that_is_renamed() -> None:
         await one.write_and_flush(fd, b"new")
         one.connections[0].come_up()
         await one.rename(b"f", b"g")
-        must(await one.read(fd) == b"new", "I02", "read from a copy that missed a write, after a rename")
+        must(await one.read(fd) == b"new", "no-stale-reads", "read from a copy that missed a write, after a rename")
 
 
 @contextmanager
@@ -219,7 +237,7 @@ async def a_moment_in_which_nobody_answers() -> None:
         await refused(one.read(fd))
         for connection in one.connections:
             connection.refuses.clear()
-        must(not await refused(one.read(fd)), "I22", "one failed inspection makes a file unreadable for good")
+        must(not await refused(one.read(fd)), "bounded-time", "one failed inspection makes a file unreadable for good")
 
 
 def attributes_come_from_any_copy() -> AbstractContextManager[object]:
@@ -236,7 +254,7 @@ async def a_copy_that_missed_an_extension() -> None:
         await one.write_and_flush(fd, b"twelve bytes")
         one.connections[0].come_up()
         size = (await one.afr.fstat(one.call, fd)).iatt.size
-        must(size == 12, "I02", f"the size is told as {size}, and it is 12")
+        must(size == 12, "no-stale-reads", f"the size is told as {size}, and it is 12")
 
 
 # --- files without a name, and listings ------------------------------------------------------------------------------
@@ -255,7 +273,9 @@ async def a_file_unlinked_while_open() -> None:
         fd = await one.open(b"f")
         await one.unlink(b"f")
         one.connections[1].go_down()
-        must(not await refused(one.read(fd)), "I15", "an open file that was unlinked cannot be read any more")
+        must(
+            not await refused(one.read(fd)), "posix-semantics", "an open file that was unlinked cannot be read any more"
+        )
 
 
 def any_copy_goes_on_with_a_listing() -> AbstractContextManager[object]:
@@ -274,7 +294,7 @@ async def a_listing_whose_child_goes_away() -> None:
             await one.make(b"%d" % number)
         await one.unlink(b"0")
         one.connections[1].come_up()
-        must((await one.afr.heal()).clean, "I07", "the directory is not healed")
+        must((await one.afr.heal()).clean, "heal-converges", "the directory is not healed")
         fd = Fd(ROOT_GFID, is_dir=True)
         await one.afr.opendir(one.call, Loc(ROOT_GFID), fd)
         first = (await one.afr.readdir(one.call, fd, 1, 0)).entries[0]
@@ -284,7 +304,7 @@ async def a_listing_whose_child_goes_away() -> None:
         except OSError:
             return
         names = sorted([first.name, *(entry.name for entry in rest)])
-        must(names == [b"1", b"2", b"3", b"4"], "I15", f"listed: {names}")
+        must(names == [b"1", b"2", b"3", b"4"], "posix-semantics", f"listed: {names}")
 
 
 READING = (

@@ -5,7 +5,7 @@
         one.connections[1].go_down()
         await one.write(fd, b"TEXT")
 
-A connection may lose or refuse fops as `Fated` does, and may be slow: then fops overtake each other.
+A connection may lose or refuse fops as `FaultInjector` does, and may be slow: then fops overtake each other.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import attrs
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Iatt, Loc, Translator
 from volgraph.testing.runtime.network import simulated
-from volgraph.testing.sweeps.injection import OK, Fate, Fated, Moment
+from volgraph.testing.sweeps.injection import OK, Fate, FaultInjector, Moment
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
 
@@ -28,7 +28,7 @@ P = ParamSpec("P")
 
 
 @attrs.define(eq=False)
-class Connection(Fated):
+class Connection(FaultInjector):
     """One client's connection to one brick. `before` and `after` are seconds, by the fop's name: the time of the fop to
     the brick, and that of the answer back. Other fops are answered at once."""
 
@@ -59,7 +59,7 @@ class Connection(Fated):
 
     async def _slowly(self, fop: Callable[..., Awaitable[R]], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         await self.seams.clock.sleep(self.before.get(fop.__name__, 0.0))
-        answer: Awaitable[R] = Fated.relay(self, fop, *args, **kwargs)
+        answer: Awaitable[R] = FaultInjector.relay(self, fop, *args, **kwargs)
         value = await answer
         await self.seams.clock.sleep(self.after.get(fop.__name__, 0.0))
         return value

@@ -22,8 +22,8 @@ def an_arbiter_is_a_copy_like_others() -> AbstractContextManager[object]:
 async def reading_beside_an_arbiter() -> None:
     async with stage(3, arbiter_count=1, known_children=False, read_subvolume="b2") as (one,):
         await one.make(b"f", b"text")
-        must((await one.find(b"f")).size == 4, "I02", "the size is that of the arbiter")
-        must(await one.read(await one.open(b"f")) == b"text", "I02", "an empty file was read")
+        must((await one.find(b"f")).size == 4, "no-stale-reads", "the size is that of the arbiter")
+        must(await one.read(await one.open(b"f")) == b"text", "no-stale-reads", "an empty file was read")
 
 
 def only_who_has_the_bytes_can_blame() -> AbstractContextManager[object]:
@@ -42,7 +42,7 @@ async def an_old_copy_beside_a_stand_in() -> None:
         one.connections[0].go_down()
         await one.write_and_flush(fd, b"TEXT")
         two.connections[1].go_down()
-        must(await refused(two.open(b"f")), "I02", "a copy is read that a stand-in knows to be old")
+        must(await refused(two.open(b"f")), "no-stale-reads", "a copy is read that a stand-in knows to be old")
 
 
 def a_surplus_copy_goes_though_the_others_differ() -> AbstractContextManager[object]:
@@ -58,7 +58,7 @@ async def the_only_good_copy_is_surplus() -> None:
         await one.bricks[0].ftruncate(one.call, fd, 0)  # a person, or the disk
         with suppress(daemon.HealDeferred):
             await daemon.remove_surplus(one.afr, fd.gfid, 1)
-        must(one.on_disk(1, b"f") == b"text", "I01", "the last copy with the bytes was removed")
+        must(one.on_disk(1, b"f") == b"text", "acked-writes-kept", "the last copy with the bytes was removed")
 
 
 STAND_INS = (

@@ -111,7 +111,7 @@ async def size_of_the_open_file(reader: Bench) -> object:
 async def test_a_write_that_failed_is_seen_by_all_readers_or_by_none(
     reached: int, look: Callable[[Bench], Awaitable[object]], text: bytes
 ) -> None:
-    """I03: it reached one copy only; readers come one after the other, each of which reaches another two."""
+    """monotonic-reads: the write reached one replica, and successive readers each reach a different pair."""
     for order in permutations(PAIRS):
         async with clients(4, copies=3, strict_reads=True) as (writer, *readers):
             await writer.write("f", b"old")
@@ -139,7 +139,7 @@ async def test_a_write_that_failed_is_seen_by_all_readers_or_by_none(
 async def test_a_write_that_begins_after_the_copies_were_asked_is_seen_by_all_readers_or_by_none(
     attributes: bool,
 ) -> None:
-    """I03: it fails on the copies that a heal takes for right, and the reader is just about to ask the other one."""
+    """monotonic-reads: the write fails on the heal sources just before the reader asks the other replica."""
     async with clients(3, copies=3, strict_reads=True, read_subvolume="b2") as (writer, early, late):
         await writer.write("f", b"old")
         fd, theirs = await writer.open("f"), await early.open("f")

@@ -1,7 +1,7 @@
-"""Every fop of every change of names fails in every way: the tree is then as before the change, or as after it (I14).
+"""Every fop of every entry change fails in every way: the tree is then as before or after it (atomic-entries).
 
 A change is run once to count its fops. Then it is run once for each fop and each way to fail. After each run, a new
-client looks at the volume on the same disks, and the disks are scanned (I17).
+client looks at the volume on the same disks, and the disks are scanned (unify-placement).
 
 A program that has the disks to itself does with fewer fops, and writes down elsewhere what it is about to do. So all is
 tried with `shared` disks, too, and what either leaves is looked at by the other.

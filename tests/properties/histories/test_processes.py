@@ -21,7 +21,7 @@ from tests.support.histories.runner import KINDS, PING_TIMEOUT, RECONNECT_INTERV
 from tests.support.histories.stacks import STACKS
 from tests.support.scenarios.serving import Served
 from volgraph.testing import Tree
-from volgraph.testing.simulation.simulate import innermost
+from volgraph.testing._common import innermost_error
 
 
 def block(name: str, kind: str, options: dict[str, object], *children: str) -> str:
@@ -108,7 +108,7 @@ def run_on_processes(tree: Tree, seed: int, rounds: int, healer: str, directory:
         try:
             return anyio.run(main, processes)
         except Exception as raised:
-            error = innermost(raised)
+            error = innermost_error(raised)
             heading = f"seed {seed}, healer {healer}, {tree}; bricks and server logs are in {directory}"
             error.add_note("\n".join([heading, *log]))
             raise error from error.__cause__

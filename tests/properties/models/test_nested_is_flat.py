@@ -1,4 +1,4 @@
-"""I16: a tree of afrs is one afr to its caller, and up exactly when its quorums say so."""
+"""nesting-transparent: a tree of afrs is one afr to its caller, and up exactly when its quorums say so."""
 
 from __future__ import annotations
 

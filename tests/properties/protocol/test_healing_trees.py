@@ -17,7 +17,7 @@ from volgraph.admin import heal_server, subtrees
 from volgraph.admin.heal import PASSES_MAX
 from volgraph.graph import FOPS, ROOT_GFID, ROOT_LOC, Call, Fd, Loc, Translator
 from volgraph.graph.xdata import HEAL_KEY
-from volgraph.testing import Fated, run
+from volgraph.testing import FaultInjector, run
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.listing import list_directory
 from volgraph.translators.protocol.wire.handshake import Limits
@@ -27,11 +27,11 @@ ROOT = Call(pid=-1)
 
 @attrs.define
 class Tree:
-    """A binary tree without background healers. Each leaf is a `Fated` over a memory brick."""
+    """A binary tree without background healers. Each leaf is a `FaultInjector` over a memory brick."""
 
     site: Site
     vol: Volume
-    leaves: dict[str, Fated]
+    leaves: dict[str, FaultInjector]
 
     @asynccontextmanager
     async def without(self, *names: str) -> AsyncIterator[None]:
@@ -63,11 +63,11 @@ async def _contents(brick: Translator, at: Any = ROOT_GFID, path: bytes = b"") -
 def in_a_tree(test: Callable[[Tree], Awaitable[Any]], depth: int = 2, served: bool = True) -> Any:
     async def main() -> Any:
         async with new_site() as site:
-            leaves: dict[str, Fated] = {}
+            leaves: dict[str, FaultInjector] = {}
 
             async def make(name: str, levels: int) -> Translator:
                 if not levels:
-                    return leaves.setdefault(name, Fated(name, [Memory(f"{name}-disk")]))
+                    return leaves.setdefault(name, FaultInjector(name, [Memory(f"{name}-disk")]))
                 children = [await make(name + side, levels - 1) for side in "01"]
                 if served and levels > 1:
                     for child in children:

@@ -41,7 +41,7 @@ MOVE_DIRECTORY = RENAMES_ELSEWHERE[2]
 MORE_KINDS = (*EACH_KIND, WRITE_AND_LEAVE, SYMLINK, MOVE_DIRECTORY)
 SIZE_CHANGES = named("append", "ftruncate", "open with O_TRUNC", "fsetattr of size and mode", "mknod with contents")
 """Changes whose result depends on the contents, which an arbiter does not hold."""
-WITHOUT_I04 = tuple(name for name in INVARIANTS if name != "I04")
+WITHOUT_QUORUMS = tuple(name for name in INVARIANTS if name != "quorum-in-every-phase")
 """An inner pair has a quorum of its own, and an arbiter receives no data."""
 
 
@@ -76,7 +76,7 @@ def nested(
         faults_max=faults_max,
         drawn=drawn,
         seed=1,
-        invariants=WITHOUT_I04,
+        invariants=WITHOUT_QUORUMS,
     )
 
 
@@ -113,12 +113,12 @@ def test_three_replicas_with_random_faults(operation: Operation, drawn: int, ver
 
 @sweeps("faults_max", ci={1: [*MORE_KINDS, *SIZE_CHANGES]}, soak={1: CHANGES})
 def test_two_replicas_and_an_arbiter(operation: Operation, faults_max: int, verify: Verify) -> None:
-    verify(sweep(half, operation, 3, faults_max=faults_max, invariants=WITHOUT_I04))
+    verify(sweep(half, operation, 3, faults_max=faults_max, invariants=WITHOUT_QUORUMS))
 
 
 @sweeps("faults_max", ci={1: MORE_KINDS}, soak={1: CHANGES})
 def test_one_replica_and_an_arbiter(operation: Operation, faults_max: int, verify: Verify) -> None:
-    verify(sweep(half, operation, 2, quorum=Majority(2), faults_max=faults_max, invariants=WITHOUT_I04))
+    verify(sweep(half, operation, 2, quorum=Majority(2), faults_max=faults_max, invariants=WITHOUT_QUORUMS))
 
 
 # --- late replies ----------------------------------------------------------------------------------------------------

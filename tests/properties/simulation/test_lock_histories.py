@@ -1,4 +1,4 @@
-"""I21 on whole clusters: if two clients believe that they hold conflicting locks, one of them cannot write any more."""
+"""sound-locks on whole clusters: of two clients that believe they hold conflicting locks, one can no longer write."""
 
 from collections import Counter
 from itertools import product
@@ -91,4 +91,8 @@ def test_the_model_finds_two_writers_and_what_is_left() -> None:
     history.writes["two"] = [(1.5, 3.0), (7.0, 8.5)]
     assert not history.violations()
     history.left, history.free, history.unhealed = {"a": 2}, False, "mirror: split-brain"
-    assert [wrong[:3] for wrong in history.violations()] == ["I21", "I22", "I07"]
+    assert [wrong.partition(":")[0] for wrong in history.violations()] == [
+        "sound-locks",
+        "bounded-time",
+        "heal-converges",
+    ]

@@ -8,9 +8,9 @@ from collections.abc import Callable
 import attrs
 import pytest
 
+from volgraph.testing import History, assert_invariants
 from volgraph.testing.runtime.loop import BACKENDS
 from volgraph.testing.simulation.cluster import OneMachine, draw_owners
-from volgraph.testing.simulation.history import History, assert_invariants
 from volgraph.testing.simulation.plan import afr, brick, draw_workload
 from volgraph.testing.simulation.simulate import simulate
 from volgraph.translators.cluster.afr.heal.daemon import HealDaemon

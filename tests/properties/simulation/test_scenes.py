@@ -125,8 +125,10 @@ class AcknowledgesEarly(Quorum):
     "store", [broken("fsync of the name"), broken("most of the disks"), AcknowledgesOneCopy, AcknowledgesEarly]
 )
 def test_the_first_scenes_show_the_best_known_faults(store, monkeypatch):
-    monkeypatch.setattr("volgraph.testing.simulation.hunt.PLAYS_MAX", 0)
-    monkeypatch.setattr("volgraph.testing.simulation.hunt.draw", lambda *_: pytest.fail("it needs a drawn scene"))
+    monkeypatch.setattr("volgraph.testing.simulation.consistency.PLAYS_MAX", 0)
+    monkeypatch.setattr(
+        "volgraph.testing.simulation.consistency.draw", lambda *_: pytest.fail("it needs a drawn scene")
+    )
 
     with pytest.raises(Broken, match=r"read (nothing|[xy]1) at .* though 'put [xy][123]' was acknowledged"):
         hunt(store=store, copies=3)
@@ -375,7 +377,7 @@ def test_a_store_that_tries_again_without_a_pause_is_stopped(monkeypatch, scene)
                 with suppress(OSError):
                     return await super().put(key, value)
 
-    monkeypatch.setattr("volgraph.testing.simulation.hunt.STEPS_MAX", (200, 5000))
+    monkeypatch.setattr("volgraph.testing.simulation.consistency.STEPS_MAX", (200, 5000))
     with pytest.raises(SimLivelock, match="let it wait between two tries") as caught:
         play(scene, store=Hurries, copies=1)
 

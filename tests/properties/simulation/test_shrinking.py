@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 
 from tests.support.kit.stale_cache import Remembers
-from volgraph.testing import History, simulate
+from volgraph.testing import History, assert_or_shrink, simulate
 from volgraph.testing.simulation.cluster import Cluster
 from volgraph.testing.simulation.plan import Do, Fault, Go, Step, afr, brick, draw_faults, draw_workload, node, unify
-from volgraph.testing.simulation.simulate import assert_or_shrink, broken, code, shrink
+from volgraph.testing.simulation.simulate import broken, code, shrink
 
 MIRROR = afr("mirror", brick("a"), brick("b"), quorum="none")
 CREATE, WRITE = Step(0.0, Do.CREATE, b"x"), Step(100.0, Do.WRITE, b"x")
@@ -25,9 +25,9 @@ def split_by_a_partition(reads: int = 2) -> History:
 
 def test_what_is_left_of_a_plan_breaks_the_same_and_can_spare_nothing() -> None:
     whole = split_by_a_partition()
-    small = shrink(whole, lambda tried: "I07" in broken(tried))
+    small = shrink(whole, lambda tried: "heal-converges" in broken(tried))
 
-    assert "I07" in broken(whole) & broken(small)
+    assert "heal-converges" in broken(whole) & broken(small)
     assert list(small.faults) == SIDES
     assert [[step.do for step in steps] for steps in small.workload] == [[Do.CREATE, Do.WRITE], [Do.WRITE]]
     assert sum(step.pause for step in small.workload[0]) == 102.0, "what is left keeps its time"
@@ -62,7 +62,7 @@ def test_a_translator_of_ones_own_stands_in_the_tree() -> None:
     reads = [Step(2.0, Do.READ, b"x"), Step(8.0, Do.READ, b"x")]
     run = simulate(node(Remembers, MIRROR), [[CREATE, Step(5.0, Do.WRITE, b"x")], reads])
 
-    assert broken(run) == {"I02"}
+    assert broken(run) == {"no-stale-reads"}
     assert "Remembers remembers(afr mirror(a, b))" in str(run)
 
 

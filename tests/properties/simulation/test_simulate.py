@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 
 from tests.support.cases import soak, soak_except
 from tests.support.simulation.clusters import TREES, drawn
+from volgraph.testing import assert_invariants, assert_or_shrink
 from volgraph.testing.runtime.loop import BACKENDS
-from volgraph.testing.simulation.history import KILLED, History, assert_invariants, registers
+from volgraph.testing.simulation.history import KILLED, History, registers
 from volgraph.testing.simulation.linearizability import SEARCH_MAX, search, zones
 from volgraph.testing.simulation.plan import (
     CRASHES,
@@ -31,7 +32,7 @@ from volgraph.testing.simulation.plan import (
     draw_faults,
     draw_workload,
 )
-from volgraph.testing.simulation.simulate import assert_or_shrink, simulate
+from volgraph.testing.simulation.simulate import simulate
 from volgraph.testing.simulation.strategies import faults, trees, workloads
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.heal.daemon import HealDaemon
@@ -184,7 +185,7 @@ def test_a_client_that_is_killed_leaves_no_lock_and_comes_again(backend: str) ->
 
 @pytest.mark.parametrize("tree", ["mirror of two", "mirror of three"])
 def test_wrong_clocks_make_nothing_look_like_a_change_by_hand(tree: str) -> None:
-    """I27: bricks that are years off, of which one misses something."""
+    """clock-independent: bricks that are years off, of which one misses something."""
     steps = [Step(0.0, Do.CREATE, name) for name in (b"x", b"y")]
     steps += [Step(1.0, Do.WRITE, name, 0) for name in (b"x", b"y")]
     steps += [Step(20.0, Do.WRITE, b"x", 0), Step(0.0, Do.UNLINK, b"y")]

@@ -1,4 +1,4 @@
-"""A unify over memory bricks behind gates that fail on demand, with fops by path, and a scan of the disks (I17)."""
+"""A unify over memory bricks behind gates that fail on demand, with fops by path, and a scan of the disks."""
 
 from __future__ import annotations
 
@@ -170,7 +170,7 @@ async def unified(
 
 
 def breaches(disks: Disks) -> list[str]:
-    """I17: a file is in the namespace and on exactly one child, a directory everywhere; kind and gfid agree."""
+    """unify-placement: a file is in the namespace and on one child, a directory everywhere; kind and gfid agree."""
     found: list[str] = []
     names = disks.namespace.image()
     names.pop("/.volgraph-journal", None)  # of a client that is at work, or was killed

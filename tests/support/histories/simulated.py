@@ -13,8 +13,8 @@ from tests.support.histories.plans import Heal, Step
 from tests.support.histories.runner import PING_TIMEOUT, RECONNECT_INTERVAL, Runner
 from volgraph import Volume
 from volgraph.testing import Tree, run
+from volgraph.testing._common import innermost_error, spare
 from volgraph.testing.simulation.cluster import Cluster, to_brick
-from volgraph.testing.simulation.simulate import innermost, spare
 
 CLIENT = "client"
 LATENCIES = (0.0, 0.0, 0.001, 0.005)
@@ -62,7 +62,7 @@ def run_simulated(tree: Tree, plan: Sequence[Step], seed: int) -> Counter[str]:
     try:
         return run(main, seed).value
     except Exception as raised:
-        error = innermost(raised)
+        error = innermost_error(raised)
         error.__notes__ = ["\n".join([f"seed {seed}, {tree}", *log])]
         raise error from error.__cause__
 

@@ -30,7 +30,7 @@ TWO_TRANSACTIONS = tuple(change for change in CHANGES if change.twice)
 REPLACE = RENAMES_WITHIN[1]
 EACH_KIND = (WRITEV, SETATTR, CREATE, UNLINK, REPLACE, MKDIR)
 """One change of each kind: data, metadata, create, unlink, rename and directory."""
-WITHOUT_STRICT_READS = tuple(name for name in INVARIANTS if name != "I03")
+WITHOUT_STRICT_READS = tuple(name for name in INVARIANTS if name != "monotonic-reads")
 """While an answer is owed, a change that failed may be seen by one client and not by the next: only with strict reads
 what was read once is never unread."""
 AN_UNLOCK_IS_NEVER_REFUSED = {**EVERYWHERE, Phase.UNLOCK: (OK, REQUEST_LOST, REPLY_LOST)}

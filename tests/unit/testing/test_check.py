@@ -9,9 +9,8 @@ import anyio
 import pytest
 
 from volgraph.graph import Capability, Data, ReplyFuture, Translator, Written, fail
-from volgraph.testing import like_a_directory, sweep
+from volgraph.testing import check, like_a_directory, sweep
 from volgraph.testing.conformance.catalog import contracts
-from volgraph.testing.conformance.check import check
 from volgraph.translators import Memory
 
 
@@ -75,8 +74,8 @@ def test_every_broken_contract_is_named_with_what_differed() -> None:
     with pytest.raises(AssertionError) as caught:
         check(lambda child: Forgetful("forgetful", [child]))
 
-    assert f"of {len(contracts())} contracts are broken" in str(caught.value)
-    assert "what_is_written_is_read: contents: found b'012345678', wanted b'0123456789'" in str(caught.value)
+    assert f"of {len(contracts())} contracts are violated" in str(caught.value)
+    assert "what_is_written_is_read: contents: found b'012345678', expected b'0123456789'" in str(caught.value)
 
 
 def only(name: str, cls: type[Translator]) -> None:
@@ -107,9 +106,9 @@ class ShortWithWrongCount(Short):
 
 def test_short_reads_and_writes_pass_if_they_say_so() -> None:
     only("large_contents", Short)
-    with pytest.raises(AssertionError, match="until readv says `end`, or has no more: found 65536, wanted 300001"):
+    with pytest.raises(AssertionError, match="until readv says `end`, or has no more: found 65536, expected 300001"):
         only("large_contents", ShortWithWrongEnd)
-    with pytest.raises(AssertionError, match="as written: found 65536, wanted 70001"):
+    with pytest.raises(AssertionError, match="as written: found 65536, expected 70001"):
         only("large_contents", ShortWithWrongCount)
 
 
@@ -153,9 +152,9 @@ class NoErrno(Translator):
             return await self.child.unlink(*args)
 
 
-@pytest.mark.parametrize(("cls", "found"), [(WrongErrno, r"OSError\(5, .*"), (NoErrno, "answered .*")])
+@pytest.mark.parametrize(("cls", "found"), [(WrongErrno, r"OSError\(5, .*"), (NoErrno, "returned .*")])
 def test_a_refusal_that_is_wrong_or_missing_is_told_with_its_fop(cls: type[Translator], found: str) -> None:
-    with pytest.raises(AssertionError, match=f"unlink_takes_the_name_away: unlink: {found}, wanted ENOENT"):
+    with pytest.raises(AssertionError, match=f"unlink_takes_the_name_away: unlink: {found}, expected ENOENT"):
         only("unlink_takes_the_name_away", cls)
 
 
@@ -188,7 +187,7 @@ def test_a_translator_that_does_not_come_up_or_never_answers_is_broken(monkeypat
     (statfs,) = (each for each in contracts() if "statfs" in each.name)
     with pytest.raises(AssertionError, match="does not come up"):
         check(lambda child: Silent("tested", [child]), only=[statfs])
-    with pytest.raises(AssertionError, match=r"statfs gave no answer in 0\.05 seconds$"):
+    with pytest.raises(AssertionError, match=r"statfs did not return in 0\.05 seconds$"):
         check(lambda child: Stuck("tested", [child]), only=[statfs])
 
 
@@ -228,7 +227,7 @@ def test_a_deadlock_is_told_with_its_fop_and_its_line(cls, contract, fop, method
 
     line = getattr(cls, method).__code__.co_firstlineno + lines_below
     place = f"{cls.__name__}.{method} (test_check.py:{line})"
-    assert str(caught.value) == f"{fop} gave no answer in 0.2 seconds: it waits in {place}"
+    assert str(caught.value) == f"{fop} did not return in 0.2 seconds: blocked in {place}"
 
 
 def test_contracts_have_names_of_their_own_and_clusters_keep_fewer() -> None:

@@ -10,10 +10,10 @@ import pytest
 from volgraph.graph import Changed, Data, Entries, Translator, Written
 from volgraph.graph.helpers import write_in_full
 from volgraph.testing import check
-from volgraph.testing.conformance import contracts
+from volgraph.testing.conformance.contents import failures
 from volgraph.translators import Afr, Memory
 
-FAILURES = [contract for contract in contracts() if contract.faults]
+FAILURES = failures.contracts
 
 
 def swallowing(name, code, reply):
@@ -39,7 +39,7 @@ def swallowing(name, code, reply):
     ],
 )
 def test_an_error_that_is_swallowed_is_found(fop, reply, told, code):
-    with pytest.raises(AssertionError, match=f"1 of 4 contracts are broken:\n  {told}.* with {errno.errorcode[code]}"):
+    with pytest.raises(AssertionError, match=f"1 of 4 .*\n  {told}.* with {errno.errorcode[code]}"):
         check(lambda disk: swallowing(fop, code, reply)("mine", [disk]), only=FAILURES)
 
 

@@ -37,7 +37,7 @@ def another_name(where: str, item: Item) -> Image:
 def unmarked(images: list[Image], *marked: Gfid) -> list[str]:
     marks: list[Marks] = [dict.fromkeys(marked, BLAME), {}]
     trial = Trial(["a", "b"], any_child, None, None, images=images, marks=marks)
-    return [wrong for _, wrong in broken_by(trial, ["I06"])]
+    return [wrong for _, wrong in broken_by(trial, ["differences-recorded"])]
 
 
 def test_equal_copies_need_no_mark() -> None:
@@ -71,23 +71,23 @@ def read_by(*values: bytes | OSError, split: bool = False) -> list[str]:
     blames = [{FILE: {"trusted.afr.b": DATA}}, {FILE: {"trusted.afr.a": DATA if split else ATTRIBUTES}}]
     trial = Trial(["a", "b"], any_child, b"old", b"new", error=SICK, marks=blames)
     trial.readings = [(f"reader {number}", value) for number, value in enumerate(values)]
-    return [name for name, _ in broken_by(trial, ["I02", "I03", "I12"])]
+    return [name for name, _ in broken_by(trial, ["no-stale-reads", "monotonic-reads", "split-brain-not-read"])]
 
 
 def test_what_somebody_has_read_nobody_later_finds_undone() -> None:
     assert read_by(b"old", b"new", SICK, b"new") == []
     assert read_by(b"old", b"old") == []
-    assert read_by(b"new", SICK, b"old") == ["I03"]
+    assert read_by(b"new", SICK, b"old") == ["monotonic-reads"]
 
 
 def test_where_each_copy_blames_the_other_nobody_reads() -> None:
     assert read_by(SICK, SICK, split=True) == []
-    assert read_by(SICK, b"new", split=True) == ["I12"]
+    assert read_by(SICK, b"new", split=True) == ["split-brain-not-read"]
 
 
 def placed(*images: Image) -> list[str]:
     trial = Trial(["a", "b"], any_child, None, None, images=images)
-    return [wrong for _, wrong in broken_by(trial, ["I13"])]
+    return [wrong for _, wrong in broken_by(trial, ["unique-gfids"])]
 
 
 def test_a_directory_has_one_parent_and_a_gfid_is_one_object() -> None:
@@ -136,13 +136,13 @@ def acks(error: OSError | None) -> list[str]:
         marks=[{}, {}],
         readings=[("a client", b"there")],
     )
-    return [wrong for _, wrong in broken_by(trial, ["I01", "I02", "I04"])]
+    return [wrong for _, wrong in broken_by(trial, ["acked-writes-kept", "no-stale-reads", "quorum-in-every-phase"])]
 
 
 def test_what_must_be_refused_is_right_when_it_is() -> None:
     assert acks(FileExistsError(errno.EEXIST, "there")) == []
     assert acks(OSError(errno.EIO, "sick")) == []
-    assert acks(None) == ["what had to be refused was acked"]
+    assert acks(None) == ["a change that had to fail was acknowledged"]
 
 
 def test_a_copy_that_says_itself_that_it_lacks_bytes_is_not_good_for_them() -> None:

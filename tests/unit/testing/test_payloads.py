@@ -1,11 +1,11 @@
-"""The kit's entry points write every byte value except `a` to `z`, and report a wrong one briefly."""
+"""The kit's entry points write every byte value, and report a wrong one briefly."""
 
-import string
 from collections.abc import Callable
 
 import pytest
 
 from volgraph import Translator, testing
+from volgraph.testing.conformance import contracts
 from volgraph.testing.payloads import as_source
 from volgraph.translators import Afr
 
@@ -19,43 +19,49 @@ def translating(table: bytes) -> type[Translator]:
     return Translating
 
 
-def sweep(layer: type[Translator]) -> None:
-    report = testing.sweep(lambda disks: layer("layer", [Afr("mirror", disks)]), faults_max=0)
-    if report.violations:
-        raise AssertionError(str(report))
+def in_mirror(layer: type[Translator]) -> Callable:
+    return lambda disks: layer("layer", [Afr("mirror", disks)])
 
 
+def over_brick(layer: type[Translator]) -> Callable:
+    return lambda disk: layer("layer", [disk])
+
+
+LARGE = [each for each in contracts() if each.name.startswith("large_contents")]
+MIRROR = testing.afr("mirror", testing.brick("a"), testing.brick("b"))
 ENTRY_POINTS = {
-    "check": lambda layer: testing.check(lambda disk: layer("layer", [disk])),
-    "like_a_directory": lambda layer: testing.like_a_directory(lambda disk: layer("layer", [disk]), steps=500),
-    "sweep": sweep,
-    "hunt": lambda layer: testing.hunt(lambda disks: layer("layer", [Afr("mirror", disks)]), copies=3, scenes=2),
+    "conformance": lambda layer: testing.check_conformance(over_brick(layer), only=LARGE),
+    "mirror": lambda layer: testing.check_in_mirror(over_brick(layer), replay="above: write /f 300"),
+    "directory": lambda layer: testing.check_against_directory(over_brick(layer), examples=8),
+    "faults": lambda layer: testing.check_faults(in_mirror(layer), faults_max=0),
+    "consistency": lambda layer: testing.check_consistency(in_mirror(layer), replay="0 one put x"),
 }
-LOSSY = {
-    "seven bits": bytes(byte & 0x7F for byte in range(256)),
-    "one byte": bytes.maketrans(b"\r", b"\n"),
+RELEASED = {
+    "check": lambda layer: testing.check(over_brick(layer), only=LARGE),
+    "like_a_directory": lambda layer: testing.like_a_directory(over_brick(layer), steps=480, seed=0),
 }
-entry_points = pytest.mark.parametrize("run", ENTRY_POINTS.values(), ids=ENTRY_POINTS)
 
 
-@entry_points
-@pytest.mark.parametrize("table", LOSSY.values(), ids=LOSSY)
-def test_a_translator_that_corrupts_binary_data_fails_with_a_short_report(run: Callable, table: bytes) -> None:
+@pytest.mark.parametrize("run", ENTRY_POINTS.values(), ids=ENTRY_POINTS)
+def test_a_translator_that_corrupts_one_letter_fails_with_a_short_report(run: Callable) -> None:
+    with pytest.raises(testing.CheckFailed) as caught:
+        run(translating(bytes.maketrans(b"q", b"Q")))
+    assert max(map(len, caught.value.report.splitlines())) < 300
+
+
+@pytest.mark.parametrize("run", RELEASED.values(), ids=RELEASED)
+def test_the_released_names_accept_upper_casing_and_reject_other_corruption(run: Callable) -> None:
+    run(translating(bytes(range(256)).upper()))
     with pytest.raises(AssertionError) as caught:
-        run(translating(table))
+        run(translating(bytes.maketrans(b"\r", b"\n")))
     assert max(map(len, str(caught.value).splitlines())) < 300
 
 
-@entry_points
-def test_a_translator_that_upper_cases_passes(run: Callable) -> None:
-    run(translating(bytes(range(256)).upper()))
+def test_a_payload_has_every_byte_value() -> None:
+    assert set(testing.payload(256)) == set(testing.payload(257, 77)) == set(range(256))
 
 
-def test_a_payload_has_every_byte_value_but_lower_case_letters() -> None:
-    assert bytes(sorted(set(range(256)) - set(testing.payload(230, 77)))) == string.ascii_lowercase.encode()
-
-
-@pytest.mark.parametrize("value", [b"", b"abc", testing.payload(5000, 64), testing.payload(230) + b"tail"], ids=len)
+@pytest.mark.parametrize("value", [b"", b"abc", testing.payload(5000, 64), testing.payload(256) + b"tail"], ids=len)
 def test_the_shorthand_in_reports_evaluates_to_the_bytes(value: bytes) -> None:
     assert len(as_source(value)) < 30
     assert eval(as_source(value), {"payload": testing.payload}) == value

@@ -9,6 +9,7 @@ import pytest
 from tests.support.simulation.toy_replicator import Toy
 from volgraph import testing
 from volgraph.graph import Translator
+from volgraph.testing.sweeps import injection
 from volgraph.testing.sweeps.harness import Replicate
 from volgraph.testing.sweeps.injection import (
     LATE,
@@ -23,10 +24,10 @@ from volgraph.testing.sweeps.injection import (
 )
 from volgraph.testing.sweeps.invariants import INVARIANTS, Majority
 from volgraph.testing.sweeps.operations import WRITEV
-from volgraph.testing.sweeps.sweep import EVERYWHERE, Drawn, Every, Given, SweepReport, Violation, sweep
+from volgraph.testing.sweeps.sweep import EVERYWHERE, Drawn, Every, Given, SweepReport, sweep
 from volgraph.translators import Afr
 
-NO_HEAL = [name for name in INVARIANTS if name != "I07"]
+NO_HEAL = [name for name in INVARIANTS if name != "heal-converges"]
 
 
 def toy(fault: str = "") -> Replicate:
@@ -58,7 +59,14 @@ def test_a_right_replicator_of_three_passes_with_up_to_two_faults() -> None:
 
 @pytest.mark.parametrize(
     ("fault", "invariant"),
-    [("F01", "I04"), ("F02", "I04"), ("F10", "I05"), ("mute", "I02"), ("mute", "I06"), ("slander", "I01")],
+    [
+        ("F01", "quorum-in-every-phase"),
+        ("F02", "quorum-in-every-phase"),
+        ("F10", "sound-blame"),
+        ("mute", "no-stale-reads"),
+        ("mute", "differences-recorded"),
+        ("slander", "acked-writes-kept"),
+    ],
 )
 def test_a_broken_replicator_is_found_by_the_invariant_it_breaks(fault: str, invariant: str) -> None:
     of_three = {"quorum": Majority(3), "faults_max": 2}
@@ -69,43 +77,43 @@ def test_a_broken_replicator_is_found_by_the_invariant_it_breaks(fault: str, inv
 
 def test_an_ack_without_post_op_quorum_shows_as_a_stale_read_too() -> None:
     """Three faults, all needed: the op is lost at one child, and post-op at the only other ones that could tell."""
-    report = sweep(toy("F01"), WRITEV, 3, quorum=Majority(3), invariants=["I02"], faults_max=3, stop_at_first=True)
+    report = sweep(
+        toy("F01"), WRITEV, 3, quorum=Majority(3), invariants=["no-stale-reads"], faults_max=3, stop_at_first=True
+    )
 
     assert report.violations, report
     assert report.violations[0].faults >= 2
 
 
 def test_a_violation_can_be_replayed_by_its_fates() -> None:
-    found = sweep(toy("F10"), WRITEV, 2, quorum=Majority(2), invariants=["I05"], stop_at_first=True).violations[0]
+    found = sweep(toy("F10"), WRITEV, 2, quorum=Majority(2), invariants=["sound-blame"], stop_at_first=True).violations[
+        0
+    ]
 
-    again = sweep(toy("F10"), WRITEV, 2, quorum=Majority(2), invariants=["I05"], given=found.fates)
+    again = sweep(toy("F10"), WRITEV, 2, quorum=Majority(2), invariants=["sound-blame"], given=found.fates)
 
     assert again.violations == [found]
 
 
-def as_printed(replay: str, arguments: str) -> object:
-    """What a line of a report does, with the names of the kit."""
-    names = {name: getattr(testing, name) for name in testing.__all__}
-    return eval(replay.replace("...", arguments), {**names, "errno": errno, "toy": toy("F10"), "quorum": Majority(2)})
+def test_each_violation_is_replayed_by_the_call_that_it_prints() -> None:
+    how = {"quorum": Majority(2), "invariants": ["I05"]}
+    found = testing.sweep(toy("F10"), WRITEV, 2, faults_max=1, **how).violations
 
-
-def test_the_line_below_each_violation_replays_it() -> None:
-    found = sweep(toy("F10"), WRITEV, 2, quorum=Majority(2), invariants=["I05"], faults_max=1).violations
-
-    assert len(found) >= 3
+    assert found
     for each in found[:3]:
-        replayed = as_printed(each.replay, "toy, WRITEV, 2, quorum=quorum, invariants=['I05']")
-        assert str(each).endswith(f"\n    replay: {each.replay}")
-        assert isinstance(replayed, SweepReport)
-        assert replayed.violations[0].moments == each.moments
+        call = each.replay.replace("...", "toy, WRITEV, 2, **how")
+        names = {name: getattr(testing, name) for name in ("sweep", "OK", "REQUEST_LOST", "REPLY_LOST", "failing")}
+        replayed = eval(call, {**names, "errno": errno, "toy": toy("F10"), "WRITEV": WRITEV, "how": how})
+        assert replayed.schedules == 1
+        assert each in replayed.violations
+        assert each.invariant == "I05"
 
 
 def test_each_kind_of_fate_is_printed_as_python_that_makes_it() -> None:
-    fates = (OK, LATE, REPLY_LATE, REQUEST_LOST, REPLY_LOST, failing(28), failing_late(5), short(3), OK)
-    printed = Violation("I07", "", fates, (), "sweep_heal").replay
+    fates = [OK, LATE, REPLY_LATE, REQUEST_LOST, REPLY_LOST, failing(errno.ENOSPC), failing_late(errno.EIO), short(3)]
+    names = {name: getattr(injection, name) for name in dir(injection)}
 
-    assert printed.startswith("sweep_heal(..., given=[OK, LATE, ")
-    assert as_printed(printed.removeprefix("sweep_heal(..., given=").removesuffix(")"), "") == [*fates[:-1]]
+    assert eval(repr(fates), names) == fates
 
 
 def test_an_afr_is_swept_as_one_writes_it() -> None:
@@ -142,22 +150,23 @@ def test_a_cipher_is_not_accused_for_the_bytes_that_it_stores(search, faults: in
 
 def test_a_fault_below_a_cipher_is_found_all_the_same() -> None:
     def below_a_cipher(fault: str) -> SweepReport:
-        how = {"quorum": Majority(2), "invariants": ["I01", "I05"], "faults_max": 1}
+        how = {"quorum": Majority(2), "invariants": ["acked-writes-kept", "sound-blame"], "faults_max": 1}
         return sweep(lambda copies: Cipher("cipher", [toy(fault)(copies)]), **how)
 
     assert not below_a_cipher("").broken
-    assert "I05" in below_a_cipher("F10").broken
+    assert "sound-blame" in below_a_cipher("F10").broken
 
 
 @pytest.mark.parametrize("first", [OtherCipher, Translator])
 def test_disks_that_hold_the_same_contents_differently_are_for_hunt(first) -> None:
-    with pytest.raises(ValueError, match=r"use testing\.hunt"):
+    with pytest.raises(ValueError, match=r"use check_in_mirror"):
         sweep(lambda copies: Afr("mirror", [first("one", copies[:1]), Cipher("two", copies[1:])]), faults_max=0)
 
 
 def test_drawn_schedules_follow_the_seed() -> None:
     reports = [
-        sweep(toy(), WRITEV, 3, quorum=Majority(3), invariants=["I04"], drawn=50, seed=seed) for seed in (1, 1, 2)
+        sweep(toy(), WRITEV, 3, quorum=Majority(3), invariants=["quorum-in-every-phase"], drawn=50, seed=seed)
+        for seed in (1, 1, 2)
     ]
 
     assert reports[0].acked == reports[1].acked
@@ -220,7 +229,7 @@ def test_drawn_and_given_choices_are_what_they_say() -> None:
 
     assert {drawn.choose("ab") for _ in drawn.runs()} == {"a", "b"}
     assert [given.choose(EVERYWHERE[Phase.OP]) for _ in range(2)] == [REQUEST_LOST, OK]
-    with pytest.raises(ValueError, match="cannot be chosen"):
+    with pytest.raises(ValueError, match="not possible at this fop"):
         Given([REQUEST_LOST]).choose([OK])
 
 
@@ -233,4 +242,4 @@ def test_a_translator_that_needs_an_event_loop_is_told_where_to_go():
     with pytest.raises(RuntimeError) as caught:
         testing.sweep(lambda disks: Waits("waits", disks), copies=1)
 
-    assert "try what needs asyncio or anyio by hunt()" in caught.value.__notes__[0]
+    assert "asyncio or anyio with check_consistency" in caught.value.__notes__[0]

@@ -1,15 +1,11 @@
 """What `volgraph.testing` offers is there, under the names that others rely on."""
 
-import re
 import subprocess
 import sys
-from pathlib import Path
 
-from tests.support.paths import ROOT
 from volgraph import testing
-from volgraph.testing.sweeps.invariants import MEANINGS
-
-ID = re.compile(r"\bI[0-9]{2}\b")
+from volgraph.testing import compat
+from volgraph.testing.sweeps.invariants import INVARIANTS, MEANINGS
 
 
 def test_everything_promised_is_there() -> None:
@@ -21,12 +17,8 @@ def test_a_name_that_is_not_there_is_an_attribute_error() -> None:
     assert not hasattr(testing, "nonsense")
 
 
-def test_every_id_of_an_invariant_is_explained() -> None:
-    """Wherever the kit or a test names one."""
-    folders = Path(testing.__file__).parent, ROOT / "tests"
-    used = {each for folder in folders for file in folder.rglob("*.py") for each in ID.findall(file.read_text())}
-
-    assert used <= MEANINGS.keys()
+def test_every_invariant_is_explained() -> None:
+    assert INVARIANTS.keys() <= set(compat.NAMES.values()) <= MEANINGS.keys()
 
 
 def test_hypothesis_is_only_loaded_for_strategies() -> None:

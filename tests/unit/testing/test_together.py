@@ -44,10 +44,8 @@ def test_contracts_are_left_out_by_name_with_a_reason() -> None:
 
     told = str(testing.check(lambda child: Blocks("blocks", [child]), only=only, without=left_out))
 
-    assert told == (
-        "1 contracts are kept\nleft out: writes_side_by_side_at_once_are_all_kept: this cipher has one writer"
-    )
+    assert told == ("1 contracts passed\nskipped writes_side_by_side_at_once_are_all_kept: this cipher has one writer")
     with pytest.raises(ValueError, match="no contract 'writes_side_by_side'; the nearest is 'writes_side_by_side_at"):
         testing.check(lambda child: child, without={"writes_side_by_side": "?"})
-    with pytest.raises(TypeError, match="say why"):
+    with pytest.raises(TypeError, match="give a reason"):
         testing.check(lambda child: child, without=["writes_side_by_side"])  # type: ignore[arg-type]

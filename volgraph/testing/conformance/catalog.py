@@ -8,11 +8,9 @@ your own parametrized test:
     async def test_meter_keeps(contract):
         await contract.prove(Meter("meter", [Memory("brick")]))
 
-`volgraph.testing.check` runs them all in one call. A translator may reject a fop with EOPNOTSUPP if it declares that it
+`check_conformance` runs them all in one call. A translator may reject a fop with EOPNOTSUPP if it declares that it
 lacks the capability, by listing it in `loses` or omitting it from `leaf_capabilities`. The fops that preallocate, punch
 or zero ranges, seek, checksum and copy need no declaration. Any other rejection violates the contract.
-
-The contracts write every byte value except `a` to `z` into files. Names and xattrs may contain any bytes.
 """
 
 from __future__ import annotations
@@ -25,6 +23,7 @@ from .features import fast_paths
 from .harness import Contract
 from .locks import locks
 from .permissions import permissions
+from .replicas import errnos, journal
 from .xattrs import xattrs
 
 CHAPTERS = (
@@ -40,6 +39,8 @@ CHAPTERS = (
     together,
     failures,
     fast_paths,
+    journal,
+    errnos,
 )
 
 

@@ -1,11 +1,13 @@
-"""`check`, which tests a translator against every contract in a single call."""
+"""`check_conformance`, which tests a translator against every contract in a single call."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from difflib import get_close_matches
+from functools import partial
 from typing import Any
 
 import anyio
@@ -15,11 +17,11 @@ import attrs
 from volgraph.graph import Translator, children_first
 from volgraph.graph.class_checks import misspelt_fops
 from volgraph.graph.features import fast_paths
-from volgraph.translators.storage.memory import Memory
 
-from .._common import made_by
+from .. import _options
+from .._common import Brick, CheckFailed, Factory, memory_brick, quiet, replay_call, stack_of
 from .catalog import contracts
-from .harness import Broken, Contract
+from .harness import LARGE, Broken, Contract, FopBench, NotApplicable, has_cluster
 
 # --- reordering concurrent fops, as a busy disk or a network does -----------------------------------------------------
 
@@ -29,7 +31,7 @@ PAUSES_MAX = 4
 
 @attrs.define(eq=False)
 class AnyOrder(Translator):
-    """Each `seed` is an order of its own."""
+    """Delays each fop by a few event loop iterations. Each `seed` gives a different order."""
 
     seed: int = 0
     _random: random.Random = attrs.field(init=False, repr=False)
@@ -54,64 +56,138 @@ class AnyOrder(Translator):
 NO_CONTRACTS: Mapping[str, str] = {}
 ALIKE_MAX = 20
 """If more contracts than this fail with the same error, the report names only the first."""
+REPLAYED_MAX = 3
+"""The number of violated contracts that a replay runs."""
+ORDERS = 12
+"""The default number of interleavings for a contract with concurrent callers."""
 
 
 @attrs.frozen
-class Checked:
-    """The result of `check`: how many contracts ran, and which were skipped."""
+class ConformanceStats:
+    """How many contracts passed, and which were skipped."""
 
     contracts: int
     left_out: Mapping[str, str]
-    """Maps each skipped contract to the reason."""
+    """Maps each contract that the caller or the translator excluded to the reason."""
     misspelt: Sequence[str] = ()
     """Warnings about methods whose names look like misspelled fops."""
+    inapplicable: Mapping[str, str] = NO_CONTRACTS
+    """Maps each contract that does not apply to this stack to the reason."""
 
     def __str__(self) -> str:
-        return "\n".join([f"{self.contracts} contracts are kept", *_reasons(self.left_out), *self.misspelt])
+        counts = Counter(self.inapplicable.values())
+        inapplicable = [f"{count} not applicable: {reason}" for reason, count in counts.items()]
+        return "\n".join(
+            [f"{self.contracts} contracts passed", *_reasons(self.left_out), *inapplicable, *self.misspelt]
+        )
 
 
-def check(
-    factory: Callable[[Translator], Translator],
+def check_conformance(
+    factory: Factory | None = None,
     *,
-    brick: Callable[[], Translator] = lambda: Memory("brick"),
+    brick: Brick = memory_brick,
     backend: str = "asyncio",
     only: Iterable[Contract] | None = None,
     without: Mapping[str, str] = NO_CONTRACTS,
     disable: Iterable[str] | str = (),
-) -> Checked:
-    """Test every contract, each on a new `factory(brick())`.
+    examples: int = ORDERS,
+    seed: int = 0,
+    replay: str | None = None,
+) -> ConformanceStats:
+    """Test every contract that applies, each on a new `factory(brick())`.
 
-        testing.check(lambda child: Meter("meter", [child]))
+        testing.check_conformance(lambda child: Meter("meter", [child]))
 
-    Raise an `AssertionError` that names every violated contract and the mismatch. `backend` is `asyncio` or `trio`.
-    `without` names the contracts to skip, each with a reason:
-    `without={"a_hard_link_is_one_more_name_of_the_same_object": "names are kept in a table"}`. `disable` names the
-    features to turn off on every node, or is `all`.
+    Raise `CheckFailed` with every violated contract. A stack that contains a mirror or a pool is not held to the
+    contracts for single bricks.
+
+    - `brick` returns an empty brick. To check a storage backend, pass only this.
+    - `backend` is `asyncio` or `trio`.
+    - `only` lists the contracts to run, instead of those that apply.
+    - `without` maps the names of contracts to skip to the reasons. A translator class can declare the same mapping as
+      its attribute `changed_contracts`.
+    - `disable` names the features to turn off on every node, or is `all`.
+    - `examples` is the number of interleavings for each contract with concurrent callers, and `seed` selects them.
+    - `replay` holds the names of contracts, separated by commas.
     """
     __tracebackhide__ = True
-    top = made_by(factory, brick())  # report an error in the factory once, not for every contract
-    misspelt = [said for cls in {type(node): None for node in children_first(top)} for _, said in misspelt_fops(cls)]
-    asked = contracts() if only is None else list(only)
-    _refuse_unknown(without, [contract.name for contract in asked])
-    chosen = [contract for contract in asked if contract.name not in without]
-    disabled = fast_paths(disable)
-    broken: dict[str, Exception] = {}
+    search = _options.search(examples, seed, replay)
+    if search.skipped:
+        return ConformanceStats(0, NO_CONTRACTS)
+    return run_contracts(factory, brick, backend, only, without, disable, search)
 
-    async def prove_all() -> None:
+
+def run_contracts(
+    factory: Factory | None,
+    brick: Brick,
+    backend: str,
+    only: Iterable[Contract] | None,
+    without: Mapping[str, str],
+    disable: Iterable[str] | str,
+    search: _options.Search,
+    large: bytes = LARGE,
+) -> ConformanceStats:
+    """Implement `check_conformance`. `large` is the contents for a large file."""
+    __tracebackhide__ = True
+    top = stack_of(factory, brick)  # report an error in the factory once, not for every contract
+    classes = dict.fromkeys(map(type, children_first(top)))
+    misspelt = [warning for cls in classes for _, warning in misspelt_fops(cls)]
+    asked = contracts() if only is None else list(only)
+    skipped = _skipped(classes, without, asked)
+    if search.replay:
+        names = [name.strip() for name in search.replay.split(",")]
+        _refuse_unknown("replay", names, asked)
+        asked = [contract for contract in asked if contract.name in names]
+    chosen = [contract for contract in asked if contract.name not in skipped]
+    is_cluster, disabled = only is None and has_cluster(top), fast_paths(disable)
+    violated: dict[str, Exception] = {}
+    inapplicable: dict[str, str] = {}
+
+    def bricks(contract: Contract) -> Iterator[Brick]:
+        if contract.brick and is_cluster:
+            raise NotApplicable("the contract is for single bricks, and the stack contains a cluster")
+        if contract.orders == 1:
+            yield brick
+            return
+        count = contract.orders if search.examples == ORDERS else search.examples
+        for order in range(search.seed * count, (search.seed + 1) * count):
+            yield partial(_reordering, brick, order)
+
+    async def test_all() -> None:
         for contract in chosen:
             try:
-                for order in range(contract.orders):
-                    child = brick() if contract.orders == 1 else AnyOrder("any-order", [brick()], order)
-                    await contract.prove(factory(child), disable=disabled)
+                for each in bricks(contract):
+                    await contract.test(FopBench(stack_of(factory, each), large), disabled)
+            except NotApplicable as reason:
+                inapplicable[contract.name] = str(reason)
             except Exception as error:
-                broken[contract.name] = error
+                violated[contract.name] = error
 
-    with _same_orders_each_time(backend):
-        anyio.run(prove_all, backend=backend)
-    if broken:
-        told = [f"{len(broken)} of {len(chosen)} contracts are broken:", *_by_error(broken)]
-        raise AssertionError("\n".join([*told, *_reasons(without), *misspelt]))
-    return Checked(len(chosen), without, misspelt)
+    with _same_orders_each_time(backend), quiet():
+        anyio.run(test_all, backend=backend)
+    tested = len(chosen) - len(inapplicable)
+    if violated:
+        lines = [f"{len(violated)} of {tested} contracts are violated:", *_by_error(violated), *_reasons(skipped)]
+        replay = ",".join(list(violated)[:REPLAYED_MAX])
+        raise CheckFailed("\n".join([*lines, *misspelt]), replay, replay_call("check_conformance", replay, search.seed))
+    return ConformanceStats(tested, skipped, misspelt, inapplicable)
+
+
+def _reordering(brick: Brick, seed: int) -> Translator:
+    return AnyOrder("any-order", [brick()], seed)
+
+
+def _skipped(classes: Iterable[type], without: Mapping[str, str], asked: Sequence[Contract]) -> dict[str, str]:
+    """Return the contracts that the caller or a class excludes, with the reasons."""
+    __tracebackhide__ = True
+    skipped: dict[str, str] = {}
+    declared = {f"{cls.__name__}.changed_contracts": getattr(cls, "changed_contracts", {}) for cls in classes}
+    for source, reasons in {**declared, "without": without}.items():
+        if not isinstance(reasons, Mapping):
+            raise TypeError(f"give a reason for each skipped contract: {source}={{'its_name': 'the reason'}}")
+        _refuse_unknown(source, reasons, [*asked, *contracts()])
+        skipped |= reasons
+    return skipped
 
 
 def _same_orders_each_time(backend: str) -> AbstractContextManager[None]:
@@ -123,14 +199,14 @@ def _same_orders_each_time(backend: str) -> AbstractContextManager[None]:
     return seeded(0)
 
 
-def _refuse_unknown(without: Mapping[str, str], names: list[str]) -> None:
-    """Reject unknown names in `without`. A typo or a renamed contract would otherwise silently skip nothing."""
-    if not isinstance(without, Mapping):
-        raise TypeError("say why each contract is left out: without={'its_name': 'the reason'}")
-    for name in without:
-        if name not in names:
-            near = get_close_matches(name, names, n=1, cutoff=0.0)
-            raise ValueError(f"without: there is no contract {name!r}; the nearest is {near[0]!r}")
+def _refuse_unknown(source: str, names: Collection[str], known: Sequence[Contract]) -> None:
+    """Reject unknown names. A typo or a renamed contract would otherwise silently select nothing."""
+    __tracebackhide__ = True
+    known_names = [contract.name for contract in known]
+    for name in names:
+        if name not in known_names:
+            near = get_close_matches(name, known_names, n=1, cutoff=0.0)
+            raise ValueError(f"{source}: there is no contract {name!r}; the nearest is {near[0]!r}")
 
 
 def _by_error(broken: Mapping[str, Exception]) -> Iterator[str]:
@@ -140,16 +216,16 @@ def _by_error(broken: Mapping[str, Exception]) -> Iterator[str]:
     """
     names: dict[str, list[str]] = {}
     for name, error in broken.items():
-        names.setdefault(_said(error), []).append(name)
-    for said, alike in names.items():
+        names.setdefault(_message(error), []).append(name)
+    for message, alike in names.items():
         if len(alike) > ALIKE_MAX:
             alike = [f"{alike[0]} and {len(alike) - 1} others"]
-        yield from (f"  {name}: {said}" for name in alike)
+        yield from (f"  {name}: {message}" for name in alike)
 
 
-def _reasons(left_out: Mapping[str, str]) -> list[str]:
-    return [f"left out: {name}: {why}" for name, why in left_out.items()]
+def _reasons(skipped: Mapping[str, str]) -> list[str]:
+    return [f"skipped {name}: {reason}" for name, reason in skipped.items()]
 
 
-def _said(error: Exception) -> str:
+def _message(error: Exception) -> str:
     return str(error) if isinstance(error, Broken) else repr(error)

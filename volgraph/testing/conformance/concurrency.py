@@ -1,4 +1,4 @@
-"""Contracts for concurrent callers. `check` runs each under several interleavings."""
+"""Contracts for concurrent callers. The check runs each under several interleavings."""
 
 from __future__ import annotations
 

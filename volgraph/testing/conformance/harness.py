@@ -33,6 +33,7 @@ from volgraph.graph import (
     Iatt,
     Loc,
     ReplyFuture,
+    State,
     Translator,
     all_capabilities,
     children_first,
@@ -44,10 +45,12 @@ from volgraph.graph.fops import FOPS
 from volgraph.graph.graph import intercept
 from volgraph.graph.helpers import read_in_full, write_in_full
 from volgraph.graph.runtime.tasks import Tasks
-from volgraph.graph.translator import FopTable
+from volgraph.graph.translator import FopTable, is_exclusive
 from volgraph.graph.types import Buffer
 
 from .._common import innermost, line_of
+from ..payloads import payload
+from ..restart import rebuilt
 
 # --- disk fault injection ---------------------------------------------------------------------------------------------
 # Faults are injected temporarily into all bricks of a graph, regardless of the translators above them.
@@ -56,7 +59,7 @@ Fop = Callable[..., Awaitable[Any]]
 Fault = Callable[..., Awaitable[Any]]
 """A replacement for a brick's fop. It is called with the original fop, followed by that fop's arguments."""
 
-FOPS_THAT_FAIL = ("readv", "writev", "fsync", "readdir", "readdirp")
+FOPS_THAT_FAIL = ("lookup", "readv", "writev", "fsync", "readdir", "readdirp")
 PATIENCE_SECONDS = 0.5
 """How long a fault lasts at most. The limit is for translators that retry or wait for their bricks to recover."""
 AT_ONCE = 1024
@@ -76,7 +79,7 @@ class Refusal:
     async def __call__(self, *_: Any, **__: Any) -> None:
         self.met = True
         await anyio.lowlevel.checkpoint()  # or a translator that retries in a tight loop would block the timeout
-        raise fail(self.code, "a fault that the contract has planted")
+        raise fail(self.code, "injected by the contract")
 
 
 def half_written(writev: Fop, call: Call, fd: Fd, data: Buffer, *args: Any, **kwargs: Any) -> Awaitable[Any]:
@@ -131,15 +134,29 @@ R = TypeVar("R")
 
 OWNER = b"conformance"
 OTHER = b"another owner"
+SHOWN_MAX = 200
+"""The maximum length of a value in a report."""
+LARGE = payload(300_001)
+LARGE_UPPER_CASE = LARGE.upper()
+"""The default for `Contract.prove`, which has always accepted a translator that upper-cases what it reads."""
 
 
 class Broken(AssertionError):
     """A contract was violated. The message describes the mismatch."""
 
 
+class NotApplicable(Exception):
+    """A contract cannot be tested on this stack. The message is the reason."""
+
+
 def same(found: object, wanted: object, what: str) -> None:
     if found != wanted:
-        raise Broken(f"{what}: found {found!r}, wanted {wanted!r}")
+        raise Broken(f"{what}: found {_brief(found)}, expected {_brief(wanted)}")
+
+
+def _brief(value: object) -> str:
+    text = repr(value)
+    return text if len(text) <= SHOWN_MAX else f"{text[: SHOWN_MAX - 40]} ... {text[-30:]}"
 
 
 def holds(truth: object, what: str) -> None:
@@ -150,8 +167,12 @@ def holds(truth: object, what: str) -> None:
 class FopBench:
     """Helpers that call the translator under test. Fds that a contract leaves open are closed when it finishes."""
 
-    def __init__(self, top: Translator) -> None:
+    def __init__(self, top: Translator, large: bytes = LARGE) -> None:
         self.top = top
+        self.large = large
+        """The contents for a large file."""
+        self.after_restart: Run | None = None
+        """Set by a contract: its second half, which runs after the stack has been stopped and built again."""
         self.disks = FailingDisks()
         self._random = random.Random(7)
         self._fds: list[Fd] = []
@@ -257,7 +278,7 @@ class FopBench:
         offset, end = 0, False
         while not end:
             reply = await list_piece(self.call(), fd, size, offset)
-            holds(reply.end or reply.entries, "a piece of a listing is empty, and not the last")
+            holds(reply.end or reply.entries, "a page of a listing is empty, but is not the last")
             entries += reply.entries
             end = reply.end
             offset = entries[-1].offset if entries else 0
@@ -278,13 +299,20 @@ class FopBench:
             if error.errno == errno.EOPNOTSUPP and errno.EOPNOTSUPP not in codes:
                 raise  # the fop is unsupported; `Contract` decides whether that is allowed
             if error.errno not in codes:
-                raise Broken(f"{self._name_of(fop)}: {error!r}, wanted {names}") from error
+                raise Broken(f"{self._name_of(fop)}: {error!r}, expected {names}") from error
         else:
-            raise Broken(f"{self._name_of(fop)}: answered {reply!r}, wanted {names}")
+            raise Broken(f"{self._name_of(fop)}: returned {_brief(reply)}, expected {names}")
 
     def _name_of(self, fop: object) -> str:
         """Find the fop's name on the translator, since a graph wraps plugin fops in objects without a `__name__`."""
         return next((name for name in FOPS if getattr(self.top, name) == fop), getattr(fop, "__name__", "the fop"))
+
+    async def reaches(self, state: State, otherwise: str) -> None:
+        """Wait for the top node to report a state."""
+        with anyio.move_on_after(SECONDS_MAX / 3):
+            while self.top.state is not state:
+                await self.top.graph.next_change()
+        holds(self.top.state is state, f"{self.top.name} {otherwise}")
 
     def start(self, answer: Awaitable[R]) -> ReplyFuture[R]:
         """Start a fop without waiting for its reply."""
@@ -313,33 +341,33 @@ class NoAnswer(Broken, TimeoutError):
 async def within(seconds: float, work: Coroutine[Any, Any, None], tasks: Tasks) -> None:
     """Await `work`, or raise `NoAnswer` after `seconds`. `tasks` belongs to the graph that `work` calls."""
     older = [task.coro for task in anyio.get_running_tasks()]
-    told = ""
+    message = ""
 
     async def watch() -> None:
         """Capture the stacks before cancelling, because a cancelled fop no longer shows where it was blocked."""
-        nonlocal told
+        nonlocal message
         await anyio.sleep(seconds)
         begun = [task.coro for task in anyio.get_running_tasks() if task.coro not in older]
-        told = _told([list(_frames(each)) for each in (work, *begun)], seconds)
+        message = _timeout_message([list(_frames(each)) for each in (work, *begun)], seconds)
         limit.cancel()
 
     with anyio.CancelScope() as limit:
         tasks.start_daemon(watch())
         await work
     if limit.cancelled_caught:
-        raise NoAnswer(told)
+        raise NoAnswer(message)
 
 
-def _told(stacks: Sequence[Sequence[FrameType]], seconds: float) -> str:
+def _timeout_message(stacks: Sequence[Sequence[FrameType]], seconds: float) -> str:
     """Return the timeout message.
 
     The first stack is the contract's. The others belong to tasks started since then, in which its fops may be blocked.
     """
     in_fops = [(fop, stack) for stack in stacks if (fop := _fop_of(stack))]
-    said = f"{in_fops[0][0] if in_fops else 'a fop'} gave no answer in {seconds:g} seconds"
+    said = f"{in_fops[0][0] if in_fops else 'a fop'} did not return in {seconds:g} seconds"
     frames = [innermost(reversed(stack)) for _, stack in in_fops]
     places = {f"{frame.f_code.co_qualname} ({line_of(frame)})": None for frame in frames if frame}
-    return f"{said}: it waits in {' and in '.join(places)}" if places else said
+    return f"{said}: blocked in {' and in '.join(places)}" if places else said
 
 
 def _frames(coroutine: Any) -> Iterator[FrameType]:
@@ -376,7 +404,7 @@ Run = Callable[[FopBench], Awaitable[None]]
 class Contract:
     """One contract and the conditions under which it applies.
 
-    - `needs`: a translator without this capability may fail with EOPNOTSUPP.
+    - `needs`: a translator without this capability may fail with EOPNOTSUPP. Without `JOURNAL` it is not tested.
     - `optional`: any translator may fail with EOPNOTSUPP.
     - `brick`: the rule holds for bricks and for translators over a single brick, but not for clusters.
     - `orders`: the number of interleavings to try, for a contract with concurrent callers.
@@ -398,13 +426,20 @@ class Contract:
         return self.name
 
     async def prove(self, top: Translator, *, disable: Iterable[str] | str = ()) -> None:
-        """Open a new graph and test the contract on it. Raise `Broken`, or the translator's own error, on failure.
+        """Open a new graph and test the contract on it. Raise an `AssertionError` or the translator's own error.
 
         The bricks below `top` must be empty. Like any `Translator`, `top` can be opened only once. `disable` names the
         features to turn off, or is `all`.
         """
+        with suppress(NotApplicable):
+            await self.test(FopBench(top, LARGE_UPPER_CASE), disable)
+
+    async def test(self, bench: FopBench, disable: Iterable[str] | str = ()) -> None:
+        """Like `prove`, but raise `NotApplicable` if the contract cannot be tested on this stack."""
         error: Exception | None = None
-        bench = FopBench(top)
+        top = bench.top
+        if self.needs is Capability.JOURNAL and not keeps_journal(top):
+            raise NotApplicable("the stack declares that it does not keep the journal")
         if self.faults:
             bench.disks.plant_below(top)
         graph = Graph(top)
@@ -421,6 +456,8 @@ class Contract:
                 return
         if error is not None:
             raise error
+        if bench.after_restart is not None:
+            await Contract(bench.after_restart).test(FopBench(rebuilt(top), bench.large), disable)
 
     async def _run_on(self, bench: FopBench) -> None:
         """Wrap `run` in a coroutine, since it may return any kind of awaitable."""
@@ -430,6 +467,16 @@ class Contract:
         if self.optional:
             return True
         return self.needs is not None and self.needs not in all_capabilities(graph.nodes)[graph.top]
+
+
+def keeps_journal(top: Translator) -> bool:
+    """Return whether a stack declares the journal, and the xattr fops that carry it."""
+    return {Capability.JOURNAL, Capability.XATTROP, Capability.XATTRS} <= all_capabilities(children_first(top))[top]
+
+
+def has_cluster(top: Translator) -> bool:
+    """Return whether a stack contains a mirror, or another node that has several below it."""
+    return any(is_exclusive(node) or len(node.below) > 1 for node in children_first(top))
 
 
 class Chapter:

@@ -1,6 +1,6 @@
 """Crash-consistency testing: the states in which a power loss may leave a disk.
 
-- `survives`: tests a program against power loss, I/O errors and a full disk.
+- `check`: `check_crash_safety`, which tests a program against power loss, I/O errors and a full disk.
 - `model`: the persistence rules, and the enumeration of crash states.
 - `interception`: records a program's changes by patching Python's file functions.
 - `calls`: numbers those calls and injects failures.

@@ -295,8 +295,8 @@ class Watch(WatchedFolder):
         if len(sides) == 2 and found(src, src_dir_fd):
             error = OSError(errno.EXDEV, os.strerror(errno.EXDEV), src, None, dst)
             error.add_note(
-                "survives: the folder stands for a disk of its own, and a file cannot be renamed to another disk."
-                " Write the new file beside the old one, as with tempfile.NamedTemporaryFile(dir=folder)."
+                "the test directory is a disk of its own, and a file cannot be renamed to another disk."
+                " Write the new file beside the old one, as with tempfile.NamedTemporaryFile(dir=directory)."
             )
             raise error
 

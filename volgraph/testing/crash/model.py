@@ -456,7 +456,7 @@ def read(text: str, log: Log, names: Sequence[str]) -> Loss:
     __tracebackhide__ = True
     found = re.fullmatch(r"kill (\d+)|power (\d+) without((?: \d+(?::data|:half|:page\d+)?)+)", text)
     if found is None:
-        raise ValueError(f"{text!r}: take it from a failure, such as 'power 15 without 10 12' or 'kill 15'")
+        raise ValueError(f"{text!r}: copy it from a failure, such as 'power 15 without 10 12' or 'kill 15'")
     calls = int(found[1] or found[2])
     if not 0 < calls <= log.calls:
         made = f"{log.calls} call{'s' * (log.calls != 1)}"
@@ -468,7 +468,7 @@ def read(text: str, log: Log, names: Sequence[str]) -> Loss:
         number, _, part = word.partition(":")
         call = int(number)
         if not 0 < call <= calls:
-            raise ValueError(f"{text!r}: call {call} comes after the loss of power")
+            raise ValueError(f"{text!r}: call {call} comes after the power loss")
         changes = effects.get(call, [])
         can_tear = call == calls and _ends_with_a_write(log, call, changes)
         if changes and part.startswith("page"):

@@ -15,7 +15,7 @@ from typing import Any
 
 import attrs
 
-from .._common import innermost, line_of, told_error
+from .._common import describe_error, innermost, line_of
 from .calls import Call
 from .images import contents_of_image
 from .model import PAGE, Log, Loss
@@ -71,7 +71,7 @@ def deadline(seconds: float) -> Iterator[None]:
         if left:
             signal.setitimer(signal.ITIMER_REAL, max(left - (time.monotonic() - began), 1e-6), interval)
     if places:
-        raise Overdue(f"does not end: after {seconds:.1f} s it is still at {places[0]}")
+        raise Overdue(f"did not return: after {seconds:.1f} s it is still at {places[0]}")
 
 
 # --- formatting the report --------------------------------------------------------------------------------------------
@@ -80,8 +80,8 @@ MOST = 24
 """If there are more calls than this, the table shows only some of them."""
 IN_PLACE = ("create ", "empty ", "write ", "truncate ")
 """Prefixes of the calls that can leave a file partially written."""
-FSYNC_OF_A_FOLDER = "to fsync a folder: fd = os.open(folder, os.O_RDONLY); os.fsync(fd); os.close(fd)"
-MORE_TIME = "if it only pauses: shorten its pauses for the test, or give it more seconds by survives(..., timeout=60)"
+DIRECTORY_FSYNC = "to fsync a directory: fd = os.open(directory, os.O_RDONLY); os.fsync(fd); os.close(fd)"
+MORE_TIME = "if it is only slow: shorten its pauses for the test, or pass timeout=60"
 
 
 @attrs.define(eq=False)
@@ -107,33 +107,33 @@ def replay_of(run: Run, loss: Loss) -> str:
     return " ".join(map(str, (*run.refusal, loss.text(run.log))))
 
 
-def told(run: Run, loss: Loss, error: BaseException, ext4_keeps_it: bool) -> str:
+def failure_report(run: Run, loss: Loss, error: BaseException, ext4_keeps_it: bool) -> str:
     found = contents_of_image(loss.image(run.log))
     there = [f"{path} = {what}" for path, what in sorted(found.items())]
     lines = [
-        f"check() {error}" if isinstance(error, Overdue) else told_error(error),
+        f"check() {error}" if isinstance(error, Overdue) else describe_error(error),
         f"when {_when(run, loss)}:",
         *_table(run, loss),
-        f"a new start found: {'; '.join(there[:10]) or 'nothing'}{'; ...' * (len(there) > 10)}",
+        f"after the restart: {'; '.join(there[:10]) or 'nothing'}{'; ...' * (len(there) > 10)}",
         *_advice(run, loss),
     ]
     if isinstance(error, Overdue):
         lines.append(MORE_TIME)
     if run.unseen_syncs and loss.loses:
         means = " or ".join(sorted(run.unseen_syncs))
-        lines.append(f"survives() does not see a sync by {means}: if the program relies on one, call os.fsync(), too")
+        lines.append(f"a sync by {means} is not seen: if the program relies on one, also call os.fsync()")
     if ext4_keeps_it:
-        lines.append("POSIX allows this loss, ext4 does not: survives(..., disk='ext4') tries what ext4 may lose")
+        lines.append("POSIX allows this loss, ext4 does not: pass disk='ext4' to assume its guarantees")
     return "\n".join(lines)
 
 
-def told_overdue(run: Run, end: Loss, error: Overdue) -> str:
+def overdue_report(run: Run, end: Loss, error: Overdue) -> str:
     """Return the report for a program that hung after a failed call."""
     lines = [
         f"work() {error}",
         f"when {_when(run, end)}:",
         *_table(run, end),
-        "if the error has ended a thread: hand it on to those who wait for that thread",
+        "if the error has terminated a thread: propagate it to the threads that wait for that one",
         MORE_TIME,
     ]
     return "\n".join(lines)
@@ -143,11 +143,11 @@ def _when(run: Run, loss: Loss) -> str:
     words = []
     if run.refusal:
         kind, number = run.refusal
-        words.append(f"call {number} fails" if kind == "fail" else f"the disk is full from call {number} on")
+        words.append(f"call {number} fails" if kind == "fail" else f"the disk is full from call {number}")
         if run.end:
             words.append(f"the program {run.end}")
     if loss.loses:
-        words.append(f"the power goes after call {loss.calls}")
+        words.append(f"the power fails after call {loss.calls}")
     elif not run.refusal:
         words.append(f"the program is killed after call {loss.calls}")
     return ", and ".join(words)
@@ -202,9 +202,9 @@ def _advice(run: Run, loss: Loss) -> list[str]:
     for number in range(1, loss.calls + 1):
         lost = _effects(run, number) & loss.harmed
         if lost & run.log.forgotten and run.end:
-            how = "the fsync that failed was to save it: write a new file, and rename it only after its fsync"
+            how = "its fsync failed: write a new file, and rename it only after its fsync"
         elif lost & run.log.forgotten:
-            how = "the fsync that failed was to save it, and no later one does: write it again, or end the program"
+            how = "its fsync failed, and a later one does not save it: write it again, or exit"
         elif early := _fsync_in_vain(run, number):
             how = f"call flush() before the fsync in call {early}, which had nothing to save"
         else:
@@ -215,7 +215,7 @@ def _advice(run: Run, loss: Loss) -> list[str]:
     advice = [f"to keep call {' and '.join(numbers)}: {how}" for how, numbers in lines.items()]
     if loss.page:
         advice.append("the pages of a write reach the disk in any order: only a checksum shows that all are there")
-    return [*advice, FSYNC_OF_A_FOLDER] if names_are_lost else advice
+    return [*advice, DIRECTORY_FSYNC] if names_are_lost else advice
 
 
 def _writes_in_place(run: Run, number: int) -> bool:

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 
 import attrs
 
-from ..payloads import as_source, excerpts
+from ..payloads import PERIOD, as_source, excerpts, payload
 from .reference import SEEKS, PlainDirectory, Seen
 from .steps import OPERATIONS, Step
 from .subject import Listing, StackedDirectory
@@ -135,7 +135,7 @@ def judge(step: Step, plain: Outcome, stack: Outcome) -> None:
     found, expected = str(stack), str(plain)
     if isinstance(stack.value, bytes) and isinstance(plain.value, bytes) and len(found + expected) > SHOWN_MAX:
         found, expected = excerpts(stack.value, plain.value)
-    raise Differs(f"{shown(step)}: the stack answered {found}, a directory {expected}")
+    raise Differs(f"{shown(step)}: the stack returned {found}, a directory {expected}")
 
 
 def _fits(allowed: Allowed, step: Step, plain: int, stack: int) -> bool:
@@ -163,7 +163,7 @@ def judge_sought(step: Step, plain: Outcome, stack: Outcome, directory: PlainDir
     else:
         true = not contents if stack.code else offset <= stack.value <= size and _hole(contents, stack.value - offset)
     if not true:
-        raise Differs(f"{shown(step)}: the stack answered {stack}, which is not true; a directory {plain}")
+        raise Differs(f"{shown(step)}: the stack returned {stack}, which is wrong; a directory {plain}")
 
 
 def _hole(contents: bytes, at: int) -> bool:
@@ -190,7 +190,7 @@ def _judge_listing(listing: Listing, steady: Entries) -> None:
     times = Counter(listing.names)
     wrong = {name: times[name] for name, _ in steady if times[name] != 1}
     if wrong:
-        raise Differs(f"a listing did not show each lasting name once, but so often: {wrong}")
+        raise Differs(f"a listing must show each unchanged name once, but the counts are: {wrong}")
 
 
 def shown(step: Step) -> str:
@@ -209,6 +209,8 @@ def _short(value: Any) -> str:
             return " + ".join(f"{byte!r} * {times}" for byte, times in runs)
         if (source := as_source(value)).startswith("payload"):
             return f"testing.{source}"
+        if (start := (PERIOD * 2).upper().find(value[:200])) >= 0 and value == payload(len(value), start).upper():
+            return f"testing.payload({len(value)}, {start}).upper()"
     if isinstance(value, str) and len(value) > 40 and value == value[:5] + value[5] * (len(value) - 5):
         return f"{value[:5]!r} + {value[5]!r} * {len(value) - 5}"
     return repr(value)
@@ -232,13 +234,13 @@ class LeftOut:
     def __attrs_post_init__(self) -> None:
         """Reject unknown keys, since a misspelled one would silently exclude nothing."""
         if not isinstance(self.reasons, Mapping):
-            raise TypeError("say why each thing is left out: without={'unlink': 'the reason'}")
+            raise TypeError("give a reason for each exclusion: without={'unlink': 'the reason'}")
         known = (*OPERATIONS, LINKS)
         for what in self.reasons:
             if what not in known and what.rfind("/") != 0:
                 (near,) = get_close_matches(what, known, n=1, cutoff=0.0)
                 raise ValueError(
-                    f"without: {what!r} is no kind of step (the nearest is {near!r}), and no '/name' in the root"
+                    f"without: {what!r} is neither a kind of step (the nearest is {near!r}) nor a '/name' in the root"
                 )
 
     def of_the_root(self, listing: list[Any]) -> list[Any]:

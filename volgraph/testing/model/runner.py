@@ -1,6 +1,6 @@
 """Check with random steps that a stack behaves like a plain directory.
 
-    testing.like_a_directory(lambda child: Meter("meter", [child]))
+    testing.check_against_directory(lambda child: Meter("meter", [child]))
 
 Each step runs on a volume over the stack and, as the same user, on a real directory. Results, errnos, contents,
 attributes, listings and extended attributes must match after each step; `rules` declares every exception. A failure
@@ -16,6 +16,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from types import SimpleNamespace
 from typing import Any
 
 import anyio
@@ -26,11 +27,12 @@ from hypothesis import seed as seeded
 from volgraph.graph import Translator
 from volgraph.opening import open as open_volume
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
-from volgraph.translators.storage.memory import Memory
 from volgraph.vfs.resolver import components
 from volgraph.volume import Volume
 
-from .._common import made_by
+from .. import _options
+from .._common import Brick, CheckFailed, Factory, memory_brick, stack_of
+from ..payloads import payload
 from .reference import SEEKS, PlainDirectory
 from .rules import OPTIONAL, REFUSALS, Differs, Entries, LeftOut, Outcome, judge, judge_listings, judge_sought, shown
 from .steps import (
@@ -69,9 +71,9 @@ class Tally:
         return self.steps.total()
 
     def __str__(self) -> str:
-        told = f"{self.total} steps of {len(self.steps)} kinds, {self.done.total()} without an error"
-        told += f"; not built: {', '.join(sorted(self.refused))}" if self.refused else ""
-        return "\n".join([told, *(f"left out: {what}: {why}" for what, why in self.left_out.items())])
+        text = f"{self.total} steps of {len(self.steps)} kinds, {self.done.total()} without an error"
+        text += f"; not supported: {', '.join(sorted(self.refused))}" if self.refused else ""
+        return "\n".join([text, *(f"skipped {what}: {why}" for what, why in self.left_out.items())])
 
 
 @attrs.define(eq=False)
@@ -312,46 +314,76 @@ SECONDS_MAX = 60.0
 """The time limit for one sequence of steps."""
 REPLAYS_MAX = 400
 """The maximum number of shorter sequences tried while shrinking."""
+STEPS_PER_EXAMPLE = sum(STEPS_OF_A_PLAN) // 2
 
 
-def like_a_directory(
-    factory: Callable[[Translator], Translator],
+def check_against_directory(
+    factory: Factory | None = None,
     *,
-    brick: Callable[[], Translator] = lambda: Memory("brick"),
-    steps: int = 2000,
+    brick: Brick = memory_brick,
     backend: str = "asyncio",
-    seed: int | None = None,
-    directory: Callable[[], str | os.PathLike[str]] | None = None,
-    folder: str | os.PathLike[str] | None = None,
-    replay: Iterable[Step] | None = None,
     without: Mapping[str, str] | None = None,
+    temp_dir: str | os.PathLike[str] | None = None,
+    examples: int = 35,
+    seed: int = 0,
+    replay: str | None = None,
 ) -> Tally:
-    """Run about `steps` random steps on both `factory(brick())` and a directory, and compare the results.
+    """Run random operations on both `factory(brick())` and a real directory, and compare the results.
 
-    Both sides are recreated about every sixty steps. Each call of `brick` must return an empty brick and each call of
-    `directory` an empty directory, or else the two must have equal contents. Without `directory`, a temporary one is
-    created in `folder`. If `seed` is None, the Hypothesis profile chooses it. `replay` runs only the given steps. Raise
-    an `AssertionError` that shows the first difference and the steps that cause it.
+    Each of the `examples` has about sixty steps, on a new stack and a new directory in `temp_dir`. Raise `CheckFailed`
+    with the first difference and the fewest steps that cause it. `replay` is such a list of steps, as Python source.
 
     `without` names the things to exclude, each with a reason. A key is a kind of step, such as `unlink`;
     `nlink`, the link count; or `/name`, an entry that the translator keeps in the root.
     """
     __tracebackhide__ = True
-    left_out = LeftOut({} if without is None else without)
-    place = directory or (lambda: tempfile.mkdtemp(prefix="like-", dir=folder))
-    runner = _Runner(lambda: made_by(factory, brick()), backend, place, left_out, Tally(left_out=left_out.reasons))
-    if replay is not None:
-        _, differs = runner.run(_these(list(replay)))
-        if differs is not None:
-            raise differs
+    search = _options.search(examples, seed, replay)
+    runner = Runner(
+        lambda: stack_of(factory, brick),
+        backend,
+        lambda: tempfile.mkdtemp(prefix="like-", dir=temp_dir),
+        LeftOut({} if without is None else without),
+    )
+    if search.skipped:
         return runner.tally
+    if search.replay:
+        history, differs = runner.run_steps(_parse(search.replay))
+    else:
+        history, differs = find_difference(runner, search.examples * STEPS_PER_EXAMPLE, search.seed)
+    if differs is not None:
+        steps, source = "".join(f"\n  {shown(step)}" for step in history), f"[{', '.join(map(shown, history))}]"
+        call = f"check_against_directory(..., replay={source!r})"
+        raise CheckFailed(f"{differs}\nafter these steps:{steps}", source, call) from differs.__cause__
+    return runner.tally
+
+
+def _parse(source: str) -> list[Step]:
+    """Evaluate the steps that a failure printed. They abbreviate long values by expressions."""
+    __tracebackhide__ = True
+    try:
+        steps = list(eval(source, {"__builtins__": {}, "testing": SimpleNamespace(payload=payload)}))
+        if all(step[0] in OPERATIONS for step in steps):
+            return steps
+    except (SyntaxError, NameError, TypeError, IndexError):
+        pass
+    raise ValueError(f"replay: {source!r:.80} is not a list of steps, such as \"[('mkdir', b'a', 0o755)]\"")
+
+
+def find_difference(runner: Runner, steps: int, seed: int | None) -> tuple[list[Step], Differs | None]:
+    """Run about `steps` random steps. Return the fewest steps found that cause a difference, and that difference.
+
+    If `seed` is None, the Hypothesis profile chooses it.
+    """
+    __tracebackhide__ = True
     found: list[tuple[list[Step], Differs]] = []
 
     def play(plan: Plan) -> None:
         """Record a difference without failing the example, because `_shortest` does the shrinking, not Hypothesis."""
         if found or runner.tally.total >= steps:
             return
-        history, differs = runner.run(lambda machine: plan.play(machine.possible, machine.scene(plan)))
+        history, differs = runner.run(
+            lambda machine: map(runner.adapt, plan.play(machine.possible, machine.scene(plan)))
+        )
         if differs is not None:
             found.append((history, differs))
 
@@ -365,22 +397,10 @@ def like_a_directory(
         suppress_health_check=list(HealthCheck),
     )
     quiet(drawn if seed is None else seeded(seed)(drawn))()
-    if found:
-        raise _told(runner, *found[0])
-    return runner.tally
+    return _shortest(runner, *found[0]) if found else ([], None)
 
 
-def _told(runner: _Runner, history: list[Step], differs: Differs) -> AssertionError:
-    shortest, difference = _shortest(runner, history, differs)
-    lines = "".join(f"    {shown(step)},\n" for step in shortest)
-    without = f"without={dict(runner.left_out.reasons)}, " if runner.left_out.reasons else ""
-    return AssertionError(
-        f"{difference}\n\nTo do it again, with the same factory and brick:\n\n"
-        f"testing.like_a_directory(factory, brick=brick, {without}replay=[\n{lines}])"
-    )
-
-
-def _shortest(runner: _Runner, history: list[Step], differs: Differs) -> tuple[list[Step], Differs]:
+def _shortest(runner: Runner, history: list[Step], differs: Differs) -> tuple[list[Step], Differs]:
     """Remove steps, first in large chunks and then one by one, as long as a difference remains."""
     shortest, size, left = history, len(history) // 2, REPLAYS_MAX
     while size and left:
@@ -389,7 +409,7 @@ def _shortest(runner: _Runner, history: list[Step], differs: Differs) -> tuple[l
             left -= 1
             rest = shortest[: max(at, 0)] + shortest[at + size :]
             try:
-                done, again = runner.run(_these(rest))
+                done, again = runner.run_steps(rest)
             except StopIteration:  # `directory` has run out of directories
                 return shortest, differs
             if again is not None:
@@ -401,19 +421,23 @@ def _shortest(runner: _Runner, history: list[Step], differs: Differs) -> tuple[l
     return shortest, differs
 
 
-def _these(steps: list[Step]) -> Callable[[Machine], Iterator[Step]]:
-    return lambda machine: iter(steps)
-
-
 @attrs.define
-class _Runner:
+class Runner:
     """Creates a new stack and a new directory, and runs steps on both."""
 
     make: Callable[[], Translator]
     backend: str
     directory: Callable[[], str | os.PathLike[str]]
     left_out: LeftOut
-    tally: Tally
+    adapt: Callable[[Step], Step] = lambda step: step
+    """Applied to each random step."""
+    tally: Tally = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.tally = Tally(left_out=self.left_out.reasons)
+
+    def run_steps(self, steps: Iterable[Step]) -> tuple[list[Step], Differs | None]:
+        return self.run(lambda machine: iter(steps))
 
     def run(self, source: Callable[[Machine], Iterator[Step]]) -> tuple[list[Step], Differs | None]:
         """Return the steps that ran, and the difference that stopped them, if any."""
@@ -434,7 +458,7 @@ class _Runner:
             except Differs as error:  # not propagated, because a graph wraps exceptions from its body
                 differs = error
             except TimeoutError:
-                differs = Differs(f"no end after {SECONDS_MAX:g} s")
+                differs = Differs(f"the steps did not finish in {SECONDS_MAX:g} s")
             finally:
                 plain.close_all()
         return machine.history, differs

@@ -106,7 +106,7 @@ def where(coroutine: Any) -> str:
 #
 # This uses one private name of anyio and one of trio (see `_STARTERS`). A test fails if a release lacks either.
 
-NO_THREADS = "no threads in a simulation: call the function itself, as time stands still meanwhile"
+NO_THREADS = "a simulation has no threads: call the function directly or through self.seams.blocking"
 
 _STARTERS = {
     "asyncio": ("anyio._backends._asyncio:AsyncIOBackend", "run_sync_in_worker_thread"),

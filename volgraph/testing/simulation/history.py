@@ -262,27 +262,26 @@ class History:
         return "\n".join([*lines, *map(str, sorted(self.events, key=lambda event: event.called))])
 
 
-def assert_invariants(history: History) -> None:
-    """Raise an `AssertionError` with the seed, the plan and all operations if an invariant is violated."""
-    broken = violations(history)
-    if broken:
-        meanings = explained(wrong.partition(":")[0] for wrong in broken)
-        raise AssertionError("\n".join([*broken, *meanings, "", str(history)]))
+def failure_report(history: History) -> str:
+    """Return the violations of a run with its seed, its plan and all its operations, or "" if there are none."""
+    found = violations(history)
+    meanings = explained(wrong.partition(":")[0] for wrong in found)
+    return "\n".join([*found, *meanings, "", str(history)]) if found else ""
 
 
 def violations(history: History) -> list[str]:
-    """Return every invariant violation of a run, each in the form "ID: message"."""
+    """Return every invariant violation of a run, each in the form "invariant: message"."""
     checks = {
-        "I02": (blocks_are_linearizable, names_are_current),
-        "I05": (no_brick_blames_itself,),
-        "I06": (differences_are_marked,),
-        "I07": (copies_are_equal,),
-        "I11": (nothing_reappears,),
-        "I13": (objects_are_in_one_place,),
-        "I17": (files_are_in_one_place,),
-        "I21": (no_lock_is_left,),
-        "I22": (everything_ends,),
-        "I23": (no_fd_is_left,),
+        "no-stale-reads": (blocks_are_linearizable, names_are_current),
+        "sound-blame": (no_brick_blames_itself,),
+        "differences-recorded": (differences_are_marked,),
+        "heal-converges": (copies_are_equal,),
+        "no-resurrection": (nothing_reappears,),
+        "unique-gfids": (objects_are_in_one_place,),
+        "unify-placement": (files_are_in_one_place,),
+        "sound-locks": (no_lock_is_left,),
+        "bounded-time": (everything_ends,),
+        "no-leaked-fds": (no_fd_is_left,),
     }
     return [f"{name}: {wrong}" for name, each in checks.items() for check in each for wrong in check(history)]
 
@@ -291,10 +290,10 @@ def violations(history: History) -> list[str]:
 
 
 def blocks_are_linearizable(history: History) -> Iterator[str]:
-    """I01, I02: each block of each file is a register, so an acknowledged value is read until it is overwritten.
+    """no-stale-reads: each block is a register, so an acknowledged value is read until it is overwritten.
 
-    I03, with strict reads: a failed write may still take effect at any later time, but only once, and then for all
-    later readers.
+    With strict reads, a failed write may still take effect at any later time, but only once, and then for all later
+    readers.
     """
     for where, operations in registers(history):
         wrong = linearizability.zones(operations)
@@ -368,7 +367,7 @@ def _torn(read: Event, writes: Sequence[Event], undone: Sequence[Event]) -> bool
 
 
 def names_are_current(history: History) -> Iterator[str]:
-    """I02: a created entry is found until a client tries to remove it."""
+    """no-stale-reads: a created entry is found until a client tries to remove it."""
     removals = [event for event in history.events if event.do in (Do.UNLINK, Do.RENAME) and event.tried]
     for made in history.events:
         if made.do is not Do.CREATE or not made.acked:
@@ -381,11 +380,11 @@ def names_are_current(history: History) -> Iterator[str]:
                 made.name in (each.name, each.target) and made.called < each.returned and each.called < looked.returned
                 for each in removals
             ):
-                yield f"{looked.client} found no {made.name.decode()} at {looked.called:.6f}, made by: {made}"
+                yield f"{looked.client} found no {made.name.decode()} at {looked.called:.6f}, created by: {made}"
 
 
 def nothing_reappears(history: History) -> Iterator[str]:
-    """I11: an object does not reappear under a name that was removed from it, unless a rename brought it back."""
+    """no-resurrection: an object does not reappear under a removed name, unless a rename brought it back."""
     for removed in history.events:
         if removed.do not in (Do.UNLINK, Do.RENAME) or not removed.acked or removed.gfid is None:
             continue
@@ -401,25 +400,25 @@ def nothing_reappears(history: History) -> Iterator[str]:
                 each.do is Do.RENAME and each.target == removed.name and each.tried and each.called < seen.returned
                 for each in history.events
             ):
-                yield f"{seen.client} saw {seen.name.decode()} at {seen.called:.6f}, taken away by: {removed}"
+                yield f"{seen.client} saw {seen.name.decode()} at {seen.called:.6f}, removed by: {removed}"
 
 
 def no_lock_is_left(history: History) -> Iterator[str]:
-    """I21: no lock outlives its owner's connection."""
+    """sound-locks: no lock outlives its owner's connection."""
     for name, left in sorted(history.left.items()):
         if left.locks:
-            yield f"{left.locks} locks are left on {name}, whose owners have gone"
+            yield f"{left.locks} locks are left on {name}, although their owners have disconnected"
 
 
 def no_fd_is_left(history: History) -> Iterator[str]:
-    """I23: no open fd outlives the connection of the client that opened it."""
+    """no-leaked-fds: no open fd outlives the connection of the client that opened it."""
     for name, left in sorted(history.left.items()):
         if left.open_fds:
-            yield f"{left.open_fds} fds are open on {name}, whose clients have gone"
+            yield f"{left.open_fds} fds are open on {name}, although their clients have disconnected"
 
 
 def everything_ends(history: History) -> Iterator[str]:
-    """I22: every operation completes within a bounded virtual time."""
+    """bounded-time: every operation completes within a bounded virtual time."""
     for event in history.events:
         if event.returned - event.called > SECONDS_MAX:
             yield f"took too long: {event}"
@@ -429,7 +428,7 @@ def everything_ends(history: History) -> Iterator[str]:
 
 
 def no_brick_blames_itself(history: History) -> Iterator[str]:
-    """I05: what a brick missed is recorded only on other bricks."""
+    """sound-blame: what a brick missed is recorded only on other bricks."""
     for mirror in _mirrors(history.tree):
         for name in {child.name for child in mirror.children} & history.left.keys():
             for gfid, counters in history.left[name].marks.items():
@@ -438,14 +437,14 @@ def no_brick_blames_itself(history: History) -> Iterator[str]:
 
 
 def differences_are_marked(history: History) -> Iterator[str]:
-    """I06: wherever replicas differ, the object has a nonzero changelog counter and is listed in the heal index.
+    """differences-recorded: wherever replicas differ, the object has a pending counter and is in the heal index.
 
     The comparison skips any afr with a brick that lost power. What such a brick is missing is unknown, and the brick
     reports that itself.
     """
     for name, left in sorted(history.left.items()):
         for gfid in sorted(left.unlisted):
-            yield f"{name} bears marks of {gfid.text}, which its index does not list"
+            yield f"{name} has pending counters on {gfid.text}, which its index does not list"
     powerless = {fault.brick for fault in history.faults if fault.loses_power}
     for mirror in _mirrors(history.tree):
         names = [child.name for child in mirror.children]
@@ -456,7 +455,7 @@ def differences_are_marked(history: History) -> Iterator[str]:
 
 
 def objects_are_in_one_place(history: History) -> Iterator[str]:
-    """I13: on each brick, before and after the heal, a gfid identifies one object and a directory has one parent."""
+    """unique-gfids: on each brick, before and after the heal, a gfid is one object and a directory has one parent."""
     for images in ({name: left.image for name, left in history.left.items()}, history.images):
         trial = Trial([*images], Majority(len(images)), None, None, images=[*images.values()])
         yield from invariants.objects_are_in_one_place(trial)
@@ -474,7 +473,7 @@ def _mirrors(tree: Tree) -> Iterator[Tree]:
 
 
 def copies_are_equal(history: History) -> Iterator[str]:
-    """I07: after a heal, nothing is pending, all changelogs are clear, and all replicas are equal.
+    """heal-converges: after a heal, nothing is pending, all changelogs are clear, and all replicas are equal.
 
     Objects may remain in split-brain only where a power loss could have caused it.
     """
@@ -491,7 +490,7 @@ def copies_are_equal(history: History) -> Iterator[str]:
     }
     for name, marks in sorted(history.marks.items()):
         if marks.keys() - left_alone.get(name, frozenset()):
-            yield f"{name} still bears marks: {dict(marks)}"
+            yield f"{name} still has pending counters: {dict(marks)}"
     _, wrong = view(history.tree, history.images, excused)
     yield from wrong
 
@@ -506,7 +505,7 @@ def _excused(history: History) -> dict[str, frozenset[Gfid]]:
 
 
 def files_are_in_one_place(history: History) -> Iterator[str]:
-    """I17: a unify has each file on exactly one child and in the namespace, and each directory on all of them.
+    """unify-placement: a unify has each file on one child and in the namespace, and each directory on all of them.
 
     File types and gfids must agree. Names that a power loss may have restored on only one of them are skipped.
     """

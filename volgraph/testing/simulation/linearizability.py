@@ -107,7 +107,7 @@ def _conflict(found: list[_Zone]) -> str:
     forward = sorted((zone for zone in found if zone.forward), key=lambda zone: zone.low)
     for one, other in pairwise(forward):
         if other.low < one.high:
-            return f"{one.value!r} and {other.value!r} were both there at {other.low}"
+            return f"{one.value!r} and {other.value!r} were both current at {other.low}"
     backward = sorted((zone for zone in found if not zone.forward), key=lambda zone: zone.low)
     around = iter(forward)
     outer = next(around, None)
@@ -115,7 +115,7 @@ def _conflict(found: list[_Zone]) -> str:
         while outer is not None and outer.high <= zone.low:
             outer = next(around, None)
         if outer is not None and outer.low < zone.low and zone.high < outer.high:
-            return f"{outer.value!r} was there all through {outer.low} to {outer.high}, and {zone.value!r} in between"
+            return f"{outer.value!r} was current from {outer.low} to {outer.high}, and so was {zone.value!r} in between"
     return ""
 
 

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import attrs
 
-from .._common import told_error
+from .._common import describe_error
 from . import linearizability
 from .linearizability import NEVER
 
@@ -78,7 +78,7 @@ def _wrong(words: list[str], disks: str) -> Iterator[str]:
         yield "write it like '0 one put x' or '10 a power'"
     seconds, who, does, *what = words
     if not re.fullmatch(r"\d{1,6}(\.\d+)?", seconds):
-        yield f"begin with the seconds, such as 10; {seconds!r} are none"
+        yield f"start with the time in seconds, such as 10, not {seconds!r}"
     if who in CLIENTS:
         if does not in OF_CLIENTS:
             yield f"a client does {_either(OF_CLIENTS)}, not {does!r}"
@@ -87,12 +87,12 @@ def _wrong(words: list[str], disks: str) -> Iterator[str]:
         if does in OPERATIONS and not (len(what) == 1 and KEY.fullmatch(what[0])):
             yield "name one key, in letters and digits, such as x"
         if does == "dies" and what:
-            yield f"{does!r} is the last word"
+            yield f"{does!r} takes no argument"
     elif who in list(disks):
         if does not in OF_DISKS:
             yield f"a disk does {_either(OF_DISKS)}, not {does!r}"
         if what:
-            yield f"{does!r} is the last word"
+            yield f"{does!r} takes no argument"
     else:
         yield f"there is no {who!r}: a client is {_either(CLIENTS)}, a disk {_either(disks)}"
 
@@ -129,9 +129,9 @@ class Done:
     def __str__(self) -> str:
         """Format the operation, as in `put x1: ok` or `get x: nothing`."""
         if self.does == "put":
-            answer = "ok" if self.acked else self.error or "no answer"
+            answer = "ok" if self.acked else self.error or "no reply"
             return f"put {self.value}: {answer}"
-        return f"get {self.key}: {self.error or ('no answer' if not self.acked else self.value or 'nothing')}"
+        return f"get {self.key}: {self.error or ('no reply' if not self.acked else self.value or 'nothing')}"
 
 
 class Wrong(NamedTuple):
@@ -154,11 +154,11 @@ def _all_wrong(done: Sequence[Done], strict: bool, losses: Sequence[float]) -> I
     for each in done:
         if each.fault:
             asked = f"{each.does} {each.value or each.key}"
-            yield Wrong(each.error, f"{asked} of {each.client} ended with {told_error(each.fault)}")
+            yield Wrong(each.error, f"{asked} of {each.client} raised {describe_error(each.fault)}")
         if each.returned == math.inf and not each.error:
-            yield Wrong("silence", f"{each.client} got no answer to {each.does} {each.value or each.key}")
+            yield Wrong("silence", f"{each.client} got no reply to {each.does} {each.value or each.key}")
         if each.client == LAST and each.error:
-            yield Wrong("unreadable", f"{each.key} cannot be read though all disks are back: {each.error}")
+            yield Wrong("unreadable", f"{each.key} cannot be read although all disks are back: {each.error}")
     for key in sorted({each.key for each in done}):
         puts = [each for each in done if each.key == key and each.does == "put"]
         failed = set() if strict else {put.value for put in puts if not put.acked}
@@ -190,15 +190,15 @@ def _stale(puts: Sequence[Done], reads: Sequence[Done]) -> Iterator[Wrong]:
         seen = f"{read.client} read {read.value or 'nothing'} at {read.called:.2f} s"
         older = by_value.get(read.value)
         if read.value is not None and older is None:
-            yield Wrong("strange", f"{seen}, which nobody has put")
+            yield Wrong("strange", f"{seen}, which no client has put")
             continue
         if older is not None and not older.acked:
             continue  # a failed put may take effect at any time
         until = -math.inf if older is None else older.returned
         for put in puts:
             if put.acked and put.called > until and put.returned < read.called:
-                yield Wrong("lost", f"{seen}, though 'put {put.value}' was acknowledged at {put.returned:.2f} s")
+                yield Wrong("lost", f"{seen}, although 'put {put.value}' was acknowledged at {put.returned:.2f} s")
         for other in reads:
             newer = by_value.get(other.value)
             if newer and newer.called > until and other.returned < read.called:
-                yield Wrong("back", f"{seen}, though {other.client} had read {other.value} at {other.called:.2f} s")
+                yield Wrong("back", f"{seen}, although {other.client} had read {other.value} at {other.called:.2f} s")

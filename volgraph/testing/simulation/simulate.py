@@ -1,21 +1,21 @@
 """Simulate a whole cluster under virtual time: clients, network, servers and bricks, in one thread and from one seed.
 
-    history = simulate(afr("mirror", brick("a"), brick("b")), draw_workload(7), draw_faults(7, tree), seed=7)
-    assert_invariants(history)
+    check_simulation(afr("mirror", brick("a"), brick("b")))
 
 The clients first run their workloads while faults are injected. Then the faults are cleared, a healer runs, and
 everything is read once more.
 
-`assert_or_shrink` reduces the plan of a failing run to the steps and faults that are needed to violate an invariant.
+`shrink` reduces the plan of a failing run to the steps and faults that are needed to violate an invariant.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
+from zlib import crc32
 
 import anyio
 import attrs
@@ -24,20 +24,89 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Seam
 from volgraph.graph.admin import SelfHealing, find_all
 from volgraph.graph.healing import HealRequest
 
+from .. import _options
+from .._common import CheckFailed, innermost_error, quiet, replay_call, spare
+from ..payloads import payload
 from ..runtime.loop import run
 from ..runtime.transcript import note
 from ..sweeps.invariants import as_if_whole
 from .cluster import Cluster
-from .history import HEALER, KILLED, SECONDS_MAX, Event, History, LeftBehind, assert_invariants, same, violations
-from .plan import AFR, BLOCK_BYTES, BLOCKS, BRICK, NAMES, UNDONE_BY, Do, Fault, Step, Tree, Workload
+from .history import HEALER, KILLED, SECONDS_MAX, Event, History, LeftBehind, failure_report, same, violations
+from .plan import (
+    AFR,
+    BLOCK_BYTES,
+    BLOCKS,
+    BRICK,
+    NAMES,
+    UNDONE_BY,
+    Do,
+    Fault,
+    Step,
+    Tree,
+    Workload,
+    draw_faults,
+    draw_workload,
+)
 
 CONNECT_SECONDS = 60.0
 GIVE_UP_SECONDS = 10 * SECONDS_MAX
-"""An operation that hangs (I22) is cancelled after this time, so that the client can continue."""
+"""An operation that hangs (bounded-time) is cancelled after this time, so that the client can continue."""
 SETTLE_SECONDS = 120.0
 """Long enough for both ends of every dead connection to time out."""
 HEAL_ROUNDS_MAX = 10
 HEAL_PAUSE_SECONDS = 30.0
+
+
+@attrs.define
+class SimulationStats:
+    """What `check_simulation` has covered."""
+
+    runs: int = 0
+    acknowledged: int = 0
+    """The number of operations that succeeded."""
+    faults: Counter[str] = attrs.field(factory=Counter)
+    """For each kind of fault, how many times it hit a running process."""
+
+    def __str__(self) -> str:
+        return f"{self.runs} runs passed, with {self.acknowledged} operations and {self.faults.total()} faults"
+
+
+def check_simulation(
+    tree: Tree,
+    *,
+    workload: Workload | None = None,
+    faults: Sequence[Fault] | None = None,
+    backend: str = "asyncio",
+    examples: int = 20,
+    seed: int = 0,
+    replay: str | None = None,
+) -> SimulationStats:
+    """Simulate a tree of translators with servers, several clients and faults, and check each history.
+
+        testing.check_simulation(node(Cached, afr("mirror", brick("a"), brick("b"), brick("c"))))
+
+    Each of the `examples` runs draws its own workload, faults and task order, unless `workload` or `faults` is given.
+    Raise `CheckFailed` with the smallest failing plan found. `replay` is the seed of one run.
+    """
+    __tracebackhide__ = True
+    search, stats = _options.search(examples, seed, replay), SimulationStats()
+    if not isinstance(tree, Tree):
+        raise TypeError(f"expected a tree, such as afr('mirror', brick('a'), brick('b')), not {tree!r:.80}")
+    if search.skipped:
+        return stats
+    if search.replay and not search.replay.removeprefix("-").isdecimal():
+        raise ValueError(f"replay: {search.replay!r} is not the number of a run")
+    first = search.seed * search.examples
+    for number in [int(search.replay)] if search.replay else range(first, first + search.examples):
+        steps = draw_workload(number) if workload is None else workload
+        with quiet():
+            history = simulate(tree, steps, draw_faults(number, tree) if faults is None else faults, number, backend)
+            if violations(history):
+                raise CheckFailed(shrunk_report(history), str(number), replay_call("check_simulation", str(number)))
+        stats.runs += 1
+        stats.acknowledged += sum(event.acked for event in history.events)
+        stats.faults += history.happened
+    return stats
 
 
 def simulate(
@@ -71,20 +140,11 @@ def simulate(
     try:
         finished = run(main, seed, backend)
     except Exception as raised:
-        error = innermost(raised)
+        error = innermost_error(raised)
         error.add_note(str(history))
         raise error from None
     history.trace, history.steps, history.seconds = finished.trace, finished.steps, finished.seconds
     return history
-
-
-def innermost(error: Exception) -> Exception:
-    """Unwrap an exception from the single-member exception groups that task groups put around it."""
-    while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
-        for note_of_group in getattr(error, "__notes__", ()):
-            error.exceptions[0].add_note(note_of_group)
-        error = error.exceptions[0]
-    return error
 
 
 async def _under_faults(cluster: Cluster, history: History) -> None:
@@ -150,7 +210,7 @@ async def _heal(mirrors: Mapping[Translator, SelfHealing]) -> tuple[str, dict[st
                 elif not report.clean:
                     left.append(f"{node.name}: {report}")
         if limit.cancelled_caught:
-            left.append(f"{node.name}: the heal does not end")
+            left.append(f"{node.name}: the heal did not end")
     return "; ".join(left), split
 
 
@@ -214,7 +274,8 @@ class Worker:
 
     async def _write(self, event: Event) -> None:
         fd = await self._opened(event, os.O_WRONLY)
-        event.value = f"{self.name}/{self._made}".encode().ljust(BLOCK_BYTES, b".")
+        label = f"{self.name}/{self._made}:".encode()
+        event.value = label + payload(BLOCK_BYTES - len(label), crc32(f"{event.called:.3f}".encode()))
         event.tried = True
         try:
             reply = await self.top.writev(self._call(), fd, event.value, event.block * BLOCK_BYTES, os.O_WRONLY)
@@ -264,12 +325,8 @@ def _as_if_whole(left: Mapping[str, LeftBehind]) -> dict[str, LeftBehind]:
 
 
 # --- shrinking a failing plan -----------------------------------------------------------------------------------------
-#     assert_or_shrink(simulate(tree, draw_workload(7), draw_faults(7, tree), seed=7))
-#
 # Faults and steps are removed, first in large chunks and finally one by one, as long as the run still violates an
 # invariant that the full plan violated. The remaining ones keep their times.
-
-P = TypeVar("P")
 
 RUNS_MAX = 2000
 """The maximum number of simulations to run while shrinking."""
@@ -280,21 +337,14 @@ Timed: TypeAlias = tuple[int, float, Step]
 
 
 def broken(history: History) -> frozenset[str]:
-    """Return the ids of the invariants that a run violated."""
+    """Return the names of the invariants that a run violated."""
     return frozenset(wrong.partition(":")[0] for wrong in violations(history))
 
 
-def assert_or_shrink(history: History) -> None:
-    """Raise an `AssertionError` if an invariant is violated.
-
-    The message shows the smallest failing plan found, the operations of its run, and the plan as Python code for a
-    test.
-    """
+def shrunk_report(history: History) -> str:
+    """Return the report on the smallest failing plan found, with the plan as Python code for a test."""
     small = shrink(history)
-    try:
-        assert_invariants(small)
-    except AssertionError as error:
-        raise AssertionError(f"{error}\n\n{code(small)}") from None
+    return f"{failure_report(small)}\n\n{code(small)}"
 
 
 def shrink(history: History, fails: Fails | None = None, runs_max: int = RUNS_MAX) -> History:
@@ -304,10 +354,10 @@ def shrink(history: History, fails: Fails | None = None, runs_max: int = RUNS_MA
     returned unchanged.
     """
     if fails is None:
-        ids = broken(history)
-        if not ids:
+        names = broken(history)
+        if not names:
             return history
-        return shrink(history, lambda tried: not ids.isdisjoint(broken(tried)), runs_max)
+        return shrink(history, lambda tried: not names.isdisjoint(broken(tried)), runs_max)
     search = _Search(history, fails, runs_max)
     while search.smaller():
         pass
@@ -343,20 +393,6 @@ class _Search:
             return False
         self.best = tried
         return True
-
-
-def spare(pieces: list[P], still: Callable[[list[P]], bool]) -> None:
-    """Remove as many pieces as possible while `still` reports that the remainder fails."""
-    length = len(pieces)
-    while length:
-        at = 0
-        while at < len(pieces):
-            left = pieces[:at] + pieces[at + length :]
-            if still(left):
-                pieces = left
-            else:
-                at += length
-        length //= 2
 
 
 def _size(history: History) -> int:

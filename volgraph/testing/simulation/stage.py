@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import random
-import re
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
@@ -24,12 +22,11 @@ from volgraph.graph.runtime.futures import running_loop
 from volgraph.vfs.file import File
 from volgraph.volume import Volume
 
-from .._common import made_by
+from .._common import innermost_error, made_by
 from ..payloads import ALPHABET
 from .cluster import Cluster, to_brick
 from .plan import AFR, Tree, brick
 from .scene import CLIENTS, DISKS, LAST, OPERATIONS, Done, Line
-from .simulate import innermost
 
 CONNECT_SECONDS = 2.0
 GIVE_UP_SECONDS = 300.0
@@ -273,7 +270,7 @@ async def _operate(store: Any, operation: Done) -> None:
         operation.error = "killed"
         raise
     except Exception as raised:
-        operation.fault = innermost(raised)
+        operation.fault = innermost_error(raised)
         operation.error = type(operation.fault).__name__
         operation.returned = anyio.current_time()
 
@@ -313,8 +310,8 @@ async def _ask(store: Any, operation: Done) -> None:
 
 
 def _encoded(name: str) -> bytes:
-    """Return the bytes of the value `name`: the name, with letters such as `x` escaped as `^X`, then `ALPHABET`."""
-    return re.sub(rb"[a-z]", lambda letter: b"^" + letter[0].upper(), name.encode()) + ALPHABET
+    """Return the bytes of the value `name`: the name, then every byte value."""
+    return name.encode() + ALPHABET
 
 
 def _decoded(value: bytes | bytearray | None) -> str | None:
@@ -327,19 +324,7 @@ def _text(value: bytes | bytearray | None) -> str | None:
     """Decode stored bytes for display, showing each intact value by its name."""
     if value is None:
         return None
-    short = bytes(value).replace(ALPHABET, b"")
-    return re.sub(rb"\^([A-Z])", lambda letter: letter[1].lower(), short).decode(errors="replace")
-
-
-@contextmanager
-def quiet() -> Iterator[None]:
-    """Suppress the translators' log of lost connections, which Python prints if no handler is configured."""
-    nothing = logging.NullHandler()
-    logging.getLogger("volgraph").addHandler(nothing)
-    try:
-        yield
-    finally:
-        logging.getLogger("volgraph").removeHandler(nothing)
+    return bytes(value).replace(ALPHABET, b"").decode(errors="replace")
 
 
 @contextmanager

@@ -22,7 +22,7 @@ from .._common import made_by
 from ..runtime.loop import SimLoop
 from ..runtime.network import SimClock, simulated
 from ..runtime.transcript import where
-from .injection import OK, Decide, Fated
+from .injection import OK, Decide, FaultInjector
 from .invariants import Image, Marks, Quorum, Trial, Value, as_if_whole
 from .operations import Operation
 from .snapshot import Rewind
@@ -38,8 +38,8 @@ REST_SECONDS = 10.0
 
 
 NO_LOOP = (
-    "sweep() has no event loop: ask several disks at once by volgraph.graph.fan_out, and try what needs asyncio or"
-    " anyio by hunt()"
+    "check_faults has no event loop: call several children with volgraph.graph.fan_out, or test code that needs"
+    " asyncio or anyio with check_consistency"
 )
 
 
@@ -60,7 +60,7 @@ def by_hand(work: Coroutine[Any, Any, R]) -> R:
         raise
     place = where(work)
     work.close()
-    raise Suspended(f"waited, and without an event loop nothing wakes it: {place}")
+    raise Suspended(f"suspended without an event loop to resume it: {place}")
 
 
 async def answer(fop: Any) -> Any:
@@ -99,7 +99,7 @@ class HandClock(SimClock):
         if not news.settled and seconds == math.inf:
             self.let_answers_come()
             if not news.settled:
-                raise Suspended("waits without end for an answer that does not come")
+                raise Suspended("waits forever for a reply")
         return news.settled
 
 
@@ -200,7 +200,7 @@ class Bench:
         self._stores = [MemoryStore() for _ in range(copies)]
         self.everyone = tuple(range(copies))
         self._graph = open_by_hand(self._client(self.everyone))
-        self._children = self._graph.find(Fated)
+        self._children = self._graph.find(FaultInjector)
         self._below = {node.name: [self._children.index(each) for each in _fated(node)] for node in self._graph.nodes}
         assert isinstance(self._graph.seams.clock, HandClock)
         self._graph.seams.clock.let_answers_come = partial(_catch_up, self._children)
@@ -290,7 +290,7 @@ class Bench:
 
     def _while_owing(self, graph: Graph, readers: Collection[Sequence[int]]) -> None:
         """Record what all clients see before the late replies arrive, and then deliver the replies."""
-        children = graph.find(Fated)
+        children = graph.find(FaultInjector)
         for child in children:
             child.decide = lambda moment: OK
         self._observe(graph)
@@ -319,7 +319,7 @@ class Bench:
             error = _healed(self._healer)
         self._observe(self._healer)
         if not error and any(self.trial.marks):
-            self.trial.false_report = "it ended clean, and left marks"
+            self.trial.false_report = "it reported success and left pending counters"
         self.trial.readings = [("the healer", self._look(self._healer.top))]
         close_by_hand(self._healer)
 
@@ -336,7 +336,7 @@ class Bench:
         children = []
         for number, name in enumerate(self.names):
             disk = Memory(f"{name}-disk", store=self._stores[number])
-            children.append(Fated(name, [disk], reachable=number in reached))
+            children.append(FaultInjector(name, [disk], reachable=number in reached))
         top = made_by(self._replicate, children)
         for mirror in find_all(children_first(top), SelfHealing).values():
             mirror.disable_auto_heal()  # it needs a loop; the sweep heals after inspecting the bricks
@@ -345,7 +345,7 @@ class Bench:
     @contextmanager
     def _faults(self, graph: Graph, decide: Decide) -> Iterator[None]:
         """Inject faults within the block. On exit, the children release the locks of broken connections."""
-        children = graph.find(Fated)
+        children = graph.find(FaultInjector)
         for child in children:
             child.watch(decide)
         yield
@@ -354,7 +354,7 @@ class Bench:
             child.watch()
             child.lose_locks()
 
-    def _remember(self, children: Sequence[Fated]) -> None:
+    def _remember(self, children: Sequence[FaultInjector]) -> None:
         passed = (each for child in children for each in child.moments)
         self.trial.moments = sorted(passed, key=lambda each: each.serial)
 
@@ -389,11 +389,11 @@ def _fingerprint(store: MemoryStore) -> object:
     return (*objects, *map(tuple, store.index.values()))
 
 
-def _fated(top: Translator) -> list[Fated]:
-    return [node for node in children_first(top) if isinstance(node, Fated)]
+def _fated(top: Translator) -> list[FaultInjector]:
+    return [node for node in children_first(top) if isinstance(node, FaultInjector)]
 
 
-def _catch_up(children: Sequence[Fated]) -> None:
+def _catch_up(children: Sequence[FaultInjector]) -> None:
     for child in children:
         child.catch_up()
 

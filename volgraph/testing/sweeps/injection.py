@@ -1,10 +1,10 @@
 """Inject planned faults between a translator and its child.
 
-    child = Fated("a", [Memory("a-disk")], fates={Where(Phase.OP): REQUEST_LOST, Where("writev", 3): short(1)})
+    child = FaultInjector("a", [Memory("a-disk")], fates={Where(Phase.OP): REQUEST_LOST, Where("writev", 3): short(1)})
 
 `Where` selects a fop by its phase in a replicated change or by its name, and by its ordinal among those. If the child
-replies synchronously, so does `Fated` (a `ReadyReply` stays a `ReadyReply`), so a change can be swept without an event
-loop.
+replies synchronously, so does `FaultInjector` (a `ReadyReply` stays a `ReadyReply`), so a change can be swept
+without an event loop.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ class Moment:
         return self.answered and self.error is None
 
     def __str__(self) -> str:
-        heard = "no answer" if not self.answered else "ok" if self.error is None else self.error.strerror
+        heard = "no reply" if not self.answered else "ok" if self.error is None else self.error.strerror
         return f"{self.child} {self.phase.value} {self.fop}: {self.fate}, {heard}"
 
 
@@ -163,9 +163,8 @@ Decide = Callable[[Moment], Fate]
 
 
 @attrs.define(eq=False)
-class Fated(Translator):
-    """Passes every fop on to its child, with the fate that `fates` names for it. `decide`, where given, is asked for
-    the fate of every fop instead."""
+class FaultInjector(Translator):
+    """Forwards each fop to its child, with the fate that `fates` plans for it, or that `decide` returns."""
 
     fates: Mapping[Where, Fate] = attrs.field(factory=dict)
     decide: Decide | None = None

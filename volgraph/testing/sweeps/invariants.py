@@ -1,7 +1,7 @@
 """The invariants of one replicated change under faults.
 
 Each is a function that takes a `Trial`, the record of one change, and yields a message for every violation. Reports
-refer to an invariant by its id, which `MEANINGS` explains.
+refer to an invariant by its name, which `MEANINGS` explains.
 """
 
 from __future__ import annotations
@@ -149,23 +149,23 @@ Check: TypeAlias = Callable[[Trial], Iterator[str]]
 
 
 def acked_is_kept(trial: Trial) -> Iterator[str]:
-    """I01: an acknowledged change is readable, and is on a replica that no unblamed replica blames.
+    """acked-writes-kept: an acknowledged change is readable, and is on a replica that no unblamed replica blames.
 
     It may be unreadable if the replicas are `torn`, or if every child that has the change is blamed or has a late reply
     outstanding. A change that must fail never succeeds.
     """
     if trial.refusal and trial.error is None:
-        yield "what had to be refused was acked"
+        yield "a change that had to fail was acknowledged"
     if not trial.acked:
         return
     having = {child for child in trial.trusted if trial.held[child] == trial.after}
     if not having:
-        yield "what was acked is on no copy that is trusted"
+        yield "the acknowledged change is on no trusted replica"
     who, seen = trial.readings[0]
     if trial.owing:
         having -= trial.owing.union(*trial.blame.values())
     if isinstance(seen, OSError) and not trial.torn and having:
-        yield f"what was acked cannot be read by {who}: {seen}"
+        yield f"{who} cannot read the acknowledged change: {seen}"
 
 
 def _instead_of(found: object, expected: object) -> str:
@@ -176,7 +176,7 @@ def _instead_of(found: object, expected: object) -> str:
 
 
 def reads_are_current(trial: Trial) -> Iterator[str]:
-    """I02: a read after an ack returns the acknowledged value or an error.
+    """no-stale-reads: a read after an ack returns the acknowledged value or an error.
 
     After a failed change it may return the old value, the new one or an intermediate one.
     """
@@ -186,20 +186,20 @@ def reads_are_current(trial: Trial) -> Iterator[str]:
 
 
 def nothing_is_unread(trial: Trial) -> Iterator[str]:
-    """I03: a failed change may take effect, but only once. After one read has seen it, all later reads see it."""
+    """monotonic-reads: a failed change may take effect. After one read has seen it, all later reads see it."""
     stages = [trial.before, *trial.between, trial.after]
     seen_by, latest = "", 0
     for who, seen in trial.readings:
         if isinstance(seen, OSError) or seen not in stages:
             continue
         if seen not in stages[latest:]:
-            yield f"{who} read {as_source(seen)}, though {seen_by} had read {as_source(stages[latest])} before"
+            yield f"{who} read {as_source(seen)}, although {seen_by} had read {as_source(stages[latest])} before"
         else:
             seen_by, latest = who, stages.index(seen, latest)
 
 
 def success_had_quorums(trial: Trial) -> Iterator[str]:
-    """I04: a change succeeds only if each phase had a quorum, and no phase starts unless the earlier ones had one.
+    """quorum-in-every-phase: a change succeeds only if each phase had a quorum, and stops at the first without one.
 
     The post-op needs a quorum only if it has to record that a replica missed the change. Each lock owner identifies one
     transaction.
@@ -219,12 +219,12 @@ def _had_quorums(trial: Trial, moments: Sequence[Moment]) -> Iterator[str]:
             done[Phase.POST_OP] = _succeeded(trial, moments, Phase.POST_OP) or set()
         for phase, children in done.items():
             if children is not None and not trial.quorum(children):
-                yield f"acked though {phase.value} succeeded on {len(children)} only"
+                yield f"acknowledged although the {phase.value} succeeded on only {len(children)}"
     if operated is not None:
         for phase in (Phase.LOCK, Phase.PRE_OP):
             children = done[phase]
             if children is not None and not trial.quorum(children):
-                yield f"op entered though {phase.value} succeeded on {len(children)} only"
+                yield f"the op started although the {phase.value} succeeded on only {len(children)}"
 
 
 def _succeeded(trial: Trial, moments: Sequence[Moment], phase: Phase) -> set[int] | None:
@@ -240,16 +240,16 @@ def _succeeded(trial: Trial, moments: Sequence[Moment], phase: Phase) -> set[int
 
 
 def blame_is_sound(trial: Trial) -> Iterator[str]:
-    """I05: no replica blames itself, and some replica with all acked changes is not blamed by an unblamed one."""
+    """sound-blame: no replica blames itself, and one with all acknowledged changes is not blamed by an unblamed one."""
     for child, blamed in trial.blame.items():
         if child in blamed:
             yield f"{trial.children[child]} blames itself"
     if not any(trial.held[child] in trial.possible for child in trial.trusted):
-        yield "no copy that is trusted holds all that was acked"
+        yield "no trusted replica has all acknowledged changes"
 
 
 def differences_are_marked(trial: Trial) -> Iterator[str]:
-    """I06: wherever replicas differ, some replica has a nonzero changelog counter.
+    """differences-recorded: wherever replicas differ, some replica has a nonzero changelog counter.
 
     For a directory entry the counter is on the parent directory; otherwise it is on the object itself.
     """
@@ -258,15 +258,15 @@ def differences_are_marked(trial: Trial) -> Iterator[str]:
     for directory, name in sorted({place for names, _ in found for place in names}):
         there = {names.get((directory, name)) for names, _ in found}
         if len(there) > 1 and directory not in marked:
-            yield f"the copies differ in what stands at {name!r} in {directory.text}, and no mark says so"
+            yield f"the replicas differ at {name!r} in {directory.text}, without a pending counter"
     for gfid in sorted({gfid for _, objects in found for gfid in objects}):
         copies = [objects[gfid] for _, objects in found if gfid in objects]
         if any(copy != copies[0] for copy in copies) and gfid not in marked:
-            yield f"the copies of {gfid.text} differ, and no mark says so"
+            yield f"the replicas of {gfid.text} differ, without a pending counter"
 
 
 def conflicts_are_not_read(trial: Trial) -> Iterator[str]:
-    """I12: reads fail if every replica of an object is blamed by another for the same kind of change."""
+    """split-brain-not-read: reads fail if every replica of an object is blamed for the same kind of change."""
     blamed: dict[tuple[Gfid, int], set[int]] = {}
     keys = {f"trusted.afr.{name}": number for number, name in enumerate(trial.children)}
     for marks in trial.marks:
@@ -278,13 +278,13 @@ def conflicts_are_not_read(trial: Trial) -> Iterator[str]:
     split = [gfid for (gfid, _), children in blamed.items() if len(children) == len(trial.children)]
     for who, seen in trial.readings:
         if split and not isinstance(seen, OSError):
-            yield f"{who} read {as_source(seen)}, though every copy of {split[0].text} is blamed by another"
+            yield f"{who} read {as_source(seen)}, although every replica of {split[0].text} is blamed by another"
 
 
 def objects_are_in_one_place(trial: Trial) -> Iterator[str]:
-    """I13: on each replica, a gfid identifies one object, and a directory has one parent.
+    """unique-gfids: on each replica, a gfid identifies one object, and a directory has one parent.
 
-    Gfids are compared across replicas by I06.
+    Gfids are compared across replicas by differences-recorded.
     """
     copies = [*zip(trial.children, trial.images, strict=False), *zip(trial.children, trial.healed_images, strict=False)]
     for child, image in copies:
@@ -306,11 +306,11 @@ def _by_gfid(image: Image) -> tuple[dict[tuple[Gfid, str], Gfid], dict[Gfid, Ite
 
 
 def healing_converges(trial: Trial) -> Iterator[str]:
-    """I07: after a fault-free heal, all replicas are equal, all changelogs are clear, and the value is allowed."""
+    """heal-converges: after a fault-free heal, the replicas are equal, no counter is left, and the value is allowed."""
     if trial.false_report:
-        yield f"a disturbed heal did not end clean: {trial.false_report}"
+        yield f"a heal under faults gave a false report: {trial.false_report}"
     if trial.heal_error:
-        yield f"the heal did not end clean: {trial.heal_error}"
+        yield f"the heal left work: {trial.heal_error}"
     if not trial.healed_images:
         return
     for child, image in enumerate(trial.healed_images):
@@ -318,13 +318,13 @@ def healing_converges(trial: Trial) -> Iterator[str]:
             yield f"{trial.children[child]} still differs from {trial.children[0]}"
     for child, marks in enumerate(trial.healed_marks):
         if marks:
-            yield f"{trial.children[child]} still bears marks: {dict(marks)}"
+            yield f"{trial.children[child]} still has pending counters: {dict(marks)}"
     if trial.healed_value not in trial.possible:
         yield f"healed to {_instead_of(trial.healed_value, trial.possible[0])}"
 
 
-def laggards_are_left_alone(trial: Trial) -> Iterator[str]:
-    """Fencing: nothing is sent to a child that has a late reply outstanding.
+def stragglers_are_fenced(trial: Trial) -> Iterator[str]:
+    """stragglers-fenced: nothing is sent to a child that has a late reply outstanding.
 
     The exception is a fop that directly follows an unlock by the same owner. The replicator sends the two together,
     before it can know that the first is late.
@@ -333,63 +333,63 @@ def laggards_are_left_alone(trial: Trial) -> Iterator[str]:
     for moment in trial.moments:
         before = last.get(moment.child)
         if moment.owing and not (before and before.owner == moment.owner and before.phase is Phase.UNLOCK):
-            yield f"{moment.child} owes an answer, and is sent {moment.fop}"
+            yield f"{moment.child} was sent {moment.fop} while its reply was outstanding"
         last[moment.child] = moment
 
 
 INVARIANTS: dict[str, Check] = {
-    "I01": acked_is_kept,
-    "I02": reads_are_current,
-    "I03": nothing_is_unread,
-    "I04": success_had_quorums,
-    "I05": blame_is_sound,
-    "I06": differences_are_marked,
-    "I07": healing_converges,
-    "I12": conflicts_are_not_read,
-    "I13": objects_are_in_one_place,
-    "fence": laggards_are_left_alone,
+    "acked-writes-kept": acked_is_kept,
+    "no-stale-reads": reads_are_current,
+    "monotonic-reads": nothing_is_unread,
+    "quorum-in-every-phase": success_had_quorums,
+    "sound-blame": blame_is_sound,
+    "differences-recorded": differences_are_marked,
+    "heal-converges": healing_converges,
+    "split-brain-not-read": conflicts_are_not_read,
+    "unique-gfids": objects_are_in_one_place,
+    "stragglers-fenced": stragglers_are_fenced,
 }
 
 
 def broken_by(trial: Trial, invariants: Collection[str] = tuple(INVARIANTS)) -> list[tuple[str, str]]:
-    """Return every violation in a trial as (invariant id, message)."""
+    """Return every violation in a trial as (invariant, message)."""
     return [(name, wrong) for name in invariants for wrong in INVARIANTS[name](trial)]
 
 
 # --- descriptions of the invariants -----------------------------------------------------------------------------------
-# The keys are the ids used in reports, planted bugs and tests.
+# The keys are the names used in reports, planted bugs and tests.
 
 MEANINGS = {
-    "I01": "an acked change is in every later successful read, as long as a quorum of those that took it is whole",
-    "I02": "reads are linearizable, block by block of each file: nothing old is read after a newer ack",
-    "I03": "with strict-reads, once a read has seen a change that failed, all later reads see it",
-    "I04": "success means that every phase had a quorum; no phase begins without a quorum in the one before",
-    "I05": "some copy has all acked changes, and no unblamed copy blames it; no copy blames itself",
-    "I06": "where copies differ a mark says so, where they do not none does, and the heal index lists all marks",
-    "I07": "after the last fault and a heal, copies are equal in everything and no mark is left",
-    "I08": "a heal spreads what was acked: a copy that is empty, stale or outvoted is never its source",
-    "I11": "what was deleted, and acked so, does not come back",
-    "I12": "copies that blame each other, or have different objects at one name, are EIO until a person decides",
-    "I13": "one path has one gfid on all copies, one gfid is one object, and a directory has one parent",
-    "I14": "after a crash a name is made, moved or linked completely or not at all",
-    "I15": "every stack answers like a plain directory",
-    "I16": "a tree of afrs is one afr to its caller, and up exactly when its quorums say so",
-    "I17": "a file of a unify is on one child and in the namespace, a directory on all; kinds and gfids agree",
-    "I18": "a child that is missing is an error, never ENOENT and never a short listing",
-    "I21": "conflicting locks are never both held, and no lock outlives its owner's connection",
-    "I22": "everything ends, within a bound of (virtual) time",
-    "I23": "fds, locks and tasks that no client uses any more are given back",
-    "I26": "no brick is special: if bricks change their names, the outcomes change them alike",
-    "I27": "wrong clocks of bricks change nothing",
-    "I28": "what was fsynced survives a loss of power, and marks never claim more than the disk has",
-    "I29": "a version of a file can be read somewhere until it is removed or replaced, even if it was written by hand",
-    "fence": "nothing is sent to a laggard before it has answered the earlier request",
+    "acked-writes-kept": "an acknowledged change is in every successful read, while a quorum that has it is intact",
+    "no-stale-reads": "reads of each block are linearizable: no old value is read after a newer one was acknowledged",
+    "monotonic-reads": "with strict-reads, once a read has seen a failed change, all later reads see it",
+    "quorum-in-every-phase": "a change succeeds only if every phase had a quorum, and stops at the first that had none",
+    "sound-blame": "some replica has all acknowledged changes, no unblamed replica blames it, and none blames itself",
+    "differences-recorded": "replicas differ only where a pending counter says so, and the heal index lists it",
+    "heal-converges": "after the last fault and a heal, the replicas are equal and no counter is left",
+    "heal-from-good-source": "an empty, stale or outvoted replica is never the source of a heal",
+    "no-resurrection": "an entry whose removal was acknowledged does not reappear",
+    "split-brain-not-read": "replicas that blame each other, or have different objects at one name, give EIO",
+    "unique-gfids": "a path has one gfid on all replicas, a gfid is one object, and a directory has one parent",
+    "atomic-entries": "after a crash, an entry is created, moved or linked completely or not at all",
+    "posix-semantics": "every stack behaves like a plain directory",
+    "nesting-transparent": "a tree of afrs behaves like one afr, and is up exactly when its quorums are met",
+    "unify-placement": "a unify has each file on one child and each directory on all, matching its namespace",
+    "offline-is-error": "an offline child causes an error, never ENOENT or a short listing",
+    "sound-locks": "conflicting locks are never both held, and no lock outlives its owner's connection",
+    "bounded-time": "every operation ends within a bounded virtual time",
+    "no-leaked-fds": "fds, locks and tasks are released once no client uses them",
+    "symmetric-replicas": "no brick is special: renaming the bricks renames them in the outcome",
+    "clock-independent": "a brick's wrong clock changes nothing",
+    "fsync-durable": "fsynced data survives a power loss, and counters never claim more than the disk has",
+    "no-lost-versions": "a version of a file, even an out-of-band edit, stays readable until it is removed or replaced",
+    "stragglers-fenced": "nothing is sent to a straggler until it has replied to the earlier request",
 }
 
 
-def explained(ids: Iterable[str]) -> list[str]:
-    """Return one explanatory line per id, to append to a report that mentions them."""
-    return [f"{each} means: {MEANINGS[each]}" for each in sorted(set(ids))]
+def explained(names: Iterable[str]) -> list[str]:
+    """Return one explanatory line per invariant, to append to a report that mentions them."""
+    return [f"{each} means: {MEANINGS[each]}" for each in sorted(set(names))]
 
 
 # --- per-file arbiters ------------------------------------------------------------------------------------------------

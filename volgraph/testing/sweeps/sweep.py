@@ -1,11 +1,10 @@
 """Run a replicated change under every fault schedule, and check the invariants after each run.
 
-    report = sweep(lambda children: Afr("mirror", children), WRITEV, copies=2)
-    assert not report.violations, report
+    check_faults(lambda children: Afr("mirror", children), WRITEV, copies=2)
 
-The replicator's children are `Fated` wrappers over in-memory bricks. The change is driven synchronously and
-deterministically, without an event loop or a real clock. The heal that follows runs on a simulated loop. `sweep_heal`
-injects the faults into the heal instead.
+The replicator's children are `FaultInjector` wrappers over in-memory bricks. The change is driven synchronously and
+deterministically, without an event loop or a real clock. The heal that follows runs on a simulated loop.
+`check_heal_faults` injects the faults into the heal instead.
 
 Only distinct runs count: a fault at a phase that a run never reaches makes no new schedule. The bricks and the client
 are prepared once and rewound before each run, because preparing costs more than running. The schedule also applies
@@ -24,6 +23,7 @@ from typing import Protocol, TypeVar
 import attrs
 
 from .. import _options
+from .._common import CheckFailed, replay_call
 from .harness import Bench, Replicate
 from .injection import (
     LATE,
@@ -81,7 +81,7 @@ class Every:
         while True:
             self._at = self._faults = 0
             yield number
-            assert self._at == len(self._path), "a run did not come as far as the same choices led before"
+            assert self._at == len(self._path), "the same choices gave a shorter run than before"
             number += 1
             while self._path and self._path[-1][0] + 1 == self._path[-1][1]:
                 self._path.pop()
@@ -96,7 +96,7 @@ class Every:
         if self._at == len(self._path):
             self._path.append((0, allowed))
         chosen, count = self._path[self._at]
-        assert count == allowed, "the same choices led to another question than before"
+        assert count == allowed, "the same choices gave a different choice point than before"
         self._at += 1
         self._faults += chosen > 0
         return options[chosen]
@@ -129,7 +129,10 @@ class Drawn:
 
 
 class Given:
-    """A single run with the given choices, for replaying a violation. All further choices take the first option."""
+    """A single run with the given choices, for replaying a violation. All further choices take the first option.
+
+    A choice is an option or its `repr`.
+    """
 
     def __init__(self, choices: Sequence[object]) -> None:
         self._choices = list(choices)
@@ -139,9 +142,10 @@ class Given:
 
     def choose(self, options: Sequence[C]) -> C:
         chosen = self._choices.pop(0) if self._choices else options[0]
-        if chosen not in options:
-            raise ValueError(f"{chosen!r} cannot be chosen here")
-        return chosen  # type: ignore[return-value]
+        for option in options:
+            if chosen in (option, repr(option)):
+                return option
+        raise ValueError(f"replay: {chosen} is not possible at this fop; choose one of {list(options)}")
 
 
 # --- running a sweep --------------------------------------------------------------------------------------------------
@@ -157,8 +161,9 @@ LATE_TOO: Mapping[Phase, Sequence[Fate]] = {
 
 An unlock is never rejected. Such replicators unlock between two changes, and the second would block on the leaked lock.
 """
-AFTER_HEAL = ("I02", "I05", "I06", "I07")
-OF_WHAT_IS_HELD = ("I01", "I05")
+WITHOUT_STRICT_READS = tuple(name for name in INVARIANTS if name != "monotonic-reads")
+AFTER_HEAL = ("no-stale-reads", "sound-blame", "differences-recorded", "heal-converges")
+OF_WHAT_IS_HELD = ("acked-writes-kept", "sound-blame")
 """The invariants that compare what a brick stores with what was written."""
 VIOLATIONS_KEPT = 100
 SHOWN = 3
@@ -173,27 +178,34 @@ class Violation:
     wrong: str
     fates: tuple[Fate, ...]
     moments: tuple[str, ...]
-    search: str = "sweep"
-    """The name of the function that found it."""
+    search: str = "check_faults"
+    """The name of the function that replays it."""
 
     @property
     def faults(self) -> int:
         return sum(fate != OK for fate in self.fates)
 
     @property
+    def schedule(self) -> tuple[Fate, ...]:
+        """The fates up to the last fault."""
+        return self.fates[: max((number for number, fate in enumerate(self.fates, 1) if fate != OK), default=1)]
+
+    @property
     def replay(self) -> str:
-        """The call as Python source, where `...` stands for the original replicator, operation and `copies`."""
-        last = max((number for number, fate in enumerate(self.fates, 1) if fate != OK), default=0)
-        return f"{self.search}(..., given={list(self.fates[:last])})"
+        """The call as Python source, where `...` stands for the original factory, operation and `copies`."""
+        return replay_call(self.search, _text(self.schedule))
 
     def __str__(self) -> str:
-        return _told([self])
+        return "\n    ".join([_describe([self]), f"replay: {self.replay}"])
 
 
-def _told(violations: Sequence[Violation]) -> str:
-    """Format the violations of one schedule, its fops, and the call that replays it."""
-    broken = [f"{each.invariant}: {each.wrong}" for each in violations]
-    return "\n    ".join(["\n".join(broken), *violations[0].moments, f"replay: {violations[0].replay}"])
+def _text(schedule: Sequence[Fate]) -> str:
+    return " ".join(map(repr, schedule or [OK]))
+
+
+def _describe(violations: Sequence[Violation]) -> str:
+    """Format the violations of one schedule, and its fops."""
+    return "\n    ".join(["\n".join(f"{each.invariant}: {each.wrong}" for each in violations), *violations[0].moments])
 
 
 @attrs.define
@@ -210,11 +222,11 @@ class SweepReport:
     ends: int = 0
     """The number of distinct states in which the schedules left the bricks. Each was read and healed once."""
     broken: dict[str, int] = attrs.field(factory=dict)
-    """Maps each invariant id to the number of schedules that violated it."""
+    """Maps each invariant to the number of schedules that violated it."""
     violations: list[Violation] = attrs.field(factory=list)
     seconds: float = 0.0
     _tried: set[tuple[Fate, ...]] = attrs.field(factory=set, repr=False)
-    search: str = "sweep"
+    search: str = "check_faults"
 
     def add(self, trial: Trial, wrongs: Sequence[tuple[str, str]], fates: Sequence[Fate]) -> None:
         if self.drawn:
@@ -237,24 +249,103 @@ class SweepReport:
         share = self.refused / max(1, self.schedules)
         drawn = f" of {self.drawn} drawn" if self.drawn else ""
         return (
-            f"{self.operation} on {self.copies} copies: {self.schedules} schedules{drawn}, {self.acked} acked, "
-            f"{self.refused} refused ({share:.0%}), {self.ends} different ends"
+            f"{self.operation} on {self.copies} replicas: {self.schedules} schedules{drawn}, "
+            f"{self.acked} acknowledged, {self.refused} failed ({share:.0%}), {self.ends} distinct final states"
         )
 
     def __repr__(self) -> str:
         return f"SweepReport({self.counts!r})"
 
-    def __str__(self) -> str:
-        broken = ", ".join(f"{name} {count} times" for name, count in sorted(self.broken.items())) or "nothing"
+    @property
+    def simplest(self) -> list[list[Violation]]:
+        """The violations by schedule, starting with the schedules that have the fewest faults."""
         by_schedule: dict[tuple[Fate, ...], list[Violation]] = {}
         for each in sorted(self.violations, key=lambda each: each.faults):
             by_schedule.setdefault(each.fates, []).append(each)
-        head = f"{self.counts}, {self.seconds:.1f} s, broken: {broken}"
-        return "\n".join([head, *map(_told, list(by_schedule.values())[:SHOWN]), *explained(self.broken)])
+        return list(by_schedule.values())
+
+    @property
+    def summary(self) -> str:
+        violated = ", ".join(f"{name} {count} times" for name, count in sorted(self.broken.items())) or "nothing"
+        return f"{self.counts}, {self.seconds:.1f} s, violated: {violated}"
+
+    def __str__(self) -> str:
+        shown = [f"{_describe(each)}\n    replay: {each[0].replay}" for each in self.simplest[:SHOWN]]
+        return "\n".join([self.summary, *shown, *explained(self.broken)])
+
+
+def check_faults(
+    factory: Replicate,
+    operation: Operation = WRITEV,
+    copies: int = 2,
+    *,
+    quorum: Quorum | None = None,
+    fates: Mapping[Phase, Sequence[Fate]] = EVERYWHERE,
+    faults_max: int | None = 2,
+    invariants: Collection[str] = WITHOUT_STRICT_READS,
+    examples: int | None = None,
+    seed: int = 0,
+    replay: str | None = None,
+) -> SweepReport:
+    """Run one replicated change under every schedule of lost requests, lost replies and I/O errors.
+
+        testing.check_faults(lambda bricks: Afr("mirror", bricks), testing.APPEND, copies=3)
+
+    After each schedule the bricks are read, healed and compared. Raise `CheckFailed` with the violating schedule that
+    has the fewest faults.
+
+    - `faults_max` limits the faults per schedule. None means no limit.
+    - `examples` runs that many random schedules, selected by `seed`, instead of all.
+    - `fates` lists the possible fates for each phase, the fault-free one first.
+    - `quorum` must match the stack's own rule. The default is any child for two replicas, and a majority for more.
+    - `invariants` names those to check. By default that is all except `monotonic-reads`, which needs `strict-reads`.
+    """
+    __tracebackhide__ = True
+    run = partial(sweep, factory, operation, copies, quorum=quorum, fates=fates, invariants=invariants)
+    return _checked(run, faults_max, examples, seed, replay)
+
+
+def check_heal_faults(
+    factory: Replicate,
+    operation: Operation = WRITEV,
+    copies: int = 2,
+    *,
+    quorum: Quorum | None = None,
+    faults_max: int | None = 1,
+    invariants: Collection[str] = AFTER_HEAL,
+    examples: int | None = None,
+    seed: int = 0,
+    replay: str | None = None,
+) -> SweepReport:
+    """Like `check_faults`, but the last replica misses the change, and the faults are injected into the heal.
+
+    That heal may fail. Whatever it leaves unhealed must be recorded, must not be read, and must be repaired by the
+    next heal.
+    """
+    __tracebackhide__ = True
+    run = partial(sweep_heal, factory, operation, copies, quorum=quorum, invariants=invariants)
+    return _checked(run, faults_max, examples, seed, replay)
+
+
+def _checked(
+    run: Callable[..., SweepReport], faults_max: int | None, examples: int | None, seed: int, replay: str | None
+) -> SweepReport:
+    """Run a sweep, and raise its simplest violation. The option --volgraph-examples applies only to a random sample."""
+    __tracebackhide__ = True
+    search = _options.search(1 if examples is None else examples, seed, replay)
+    if search.skipped:
+        return SweepReport("nothing", 0)
+    drawn = 0 if examples is None or search.replay else search.examples
+    report = run(faults_max=faults_max, drawn=drawn, seed=search.seed, given=search.replay.split() or None)
+    if not report.violations:
+        return report
+    violations = report.simplest[0]
+    lines = [report.summary, _describe(violations), *explained(each.invariant for each in violations)]
+    raise CheckFailed("\n".join(lines), _text(violations[0].schedule), violations[0].replay)
 
 
 def sweep(
-    replicate: Replicate,
+    factory: Replicate,
     operation: Operation = WRITEV,
     copies: int = 2,
     *,
@@ -263,7 +354,7 @@ def sweep(
     faults_max: int | None = None,
     drawn: int = 0,
     seed: int = 0,
-    given: Sequence[Fate] | None = None,
+    given: Sequence[Fate | str] | None = None,
     part: tuple[int, int] = (0, 1),
     invariants: Collection[str] = tuple(INVARIANTS),
     stop_at_first: bool = False,
@@ -279,6 +370,7 @@ def sweep(
     __tracebackhide__ = True
     _refuse_others(operation)
     quorum = quorum or _usual_quorum(copies)
+    _refuse_unknown(invariants)
     if operation.locks_again:
         fates = {**fates, Phase.UNLOCK: _unrefused(fates.get(Phase.UNLOCK, (OK,)))}
     if operation.also:
@@ -287,7 +379,7 @@ def sweep(
     started = time.perf_counter()
     schedules = _schedules(faults_max, drawn, seed, given, part)
     seen: dict[object, Trial] = {}
-    bench = _bench(replicate, operation, copies, quorum, invariants)
+    bench = _bench(factory, operation, copies, quorum, invariants)
     overlapping = quorums(quorum, copies) if intersecting(quorum, copies) else []
     for _ in schedules.runs():
         met: list[Fate] = []
@@ -298,12 +390,12 @@ def sweep(
             bench.trial.ends_like(seen[left])
         else:
             bench.read(overlapping if every_quorum_knows else [bench.everyone])
-            if "I07" in invariants:
+            if "heal-converges" in invariants:
                 bench.heal()
             seen[left] = bench.trial
         wrongs = broken_by(bench.trial, invariants)
         if bench.early is not None:
-            wrongs += broken_by(bench.early, [name for name in invariants if name != "I07"])
+            wrongs += broken_by(bench.early, [name for name in invariants if name != "heal-converges"])
         report.add(bench.trial, wrongs, met)
         if stop_at_first and report.violations:
             break
@@ -311,7 +403,7 @@ def sweep(
 
 
 def sweep_heal(
-    replicate: Replicate,
+    factory: Replicate,
     operation: Operation = WRITEV,
     copies: int = 2,
     *,
@@ -319,7 +411,7 @@ def sweep_heal(
     faults_max: int | None = 1,
     drawn: int = 0,
     seed: int = 0,
-    given: Sequence[Fate] | None = None,
+    given: Sequence[Fate | str] | None = None,
     part: tuple[int, int] = (0, 1),
     invariants: Collection[str] = AFTER_HEAL,
     stop_at_first: bool = False,
@@ -332,10 +424,11 @@ def sweep_heal(
     __tracebackhide__ = True
     _refuse_others(operation)
     quorum = quorum or _usual_quorum(copies)
-    report = SweepReport(f"heal of {operation.name}", copies, drawn, search="sweep_heal")
+    _refuse_unknown(invariants)
+    report = SweepReport(f"heal of {operation.name}", copies, drawn, search="check_heal_faults")
     started = time.perf_counter()
     schedules = _schedules(faults_max, drawn, seed, given, part)
-    bench = _bench(replicate, operation, copies, quorum, invariants)
+    bench = _bench(factory, operation, copies, quorum, invariants)
     seen: dict[object, Trial] = {}
     for _ in schedules.runs():
         met: list[Fate] = []
@@ -357,20 +450,23 @@ def sweep_heal(
 def _refuse_others(operation: object) -> None:
     __tracebackhide__ = True
     if not isinstance(operation, Operation):
-        raise TypeError(f"{operation!r} is no operation: take WRITEV, APPEND or CREATE of volgraph.testing")
+        raise TypeError(f"{operation!r} is not an operation: use WRITEV, APPEND or CREATE from volgraph.testing")
 
 
-def _bench(
-    replicate: Replicate, operation: Operation, copies: int, quorum: Quorum, invariants: Collection[str]
-) -> Bench:
+def _refuse_unknown(invariants: Collection[str]) -> None:
+    __tracebackhide__ = True
+    if unknown := set(invariants) - INVARIANTS.keys():
+        raise ValueError(f"invariants: there is no {min(unknown)!r}; choose from {', '.join(INVARIANTS)}")
+
+
+def _bench(factory: Replicate, operation: Operation, copies: int, quorum: Quorum, invariants: Collection[str]) -> Bench:
     """Return a `Bench`. Raise `ValueError` if the translator's storage format would cause false violations."""
     __tracebackhide__ = True
-    bench = Bench(replicate, operation, copies, quorum)
+    bench = Bench(factory, operation, copies, quorum)
     if any(name in invariants for name in OF_WHAT_IS_HELD) and not bench.learn_what_is_stored():
         raise ValueError(
-            "a sweep judges by the bytes on the disks, and this translator stores the same contents differently from"
-            " disk to disk, or from one time to the next, or where a sweep does not find them: use testing.hunt, which"
-            " judges only what is read"
+            "a sweep compares the stored bytes, and this translator's differ between bricks or runs, or cannot be found"
+            "\nhint: use check_in_mirror or check_consistency, which compare only what is read"
         )
     return bench
 
@@ -378,8 +474,6 @@ def _bench(
 def _ended(report: SweepReport, ends: int, started: float) -> SweepReport:
     report.ends = ends
     report.seconds = time.perf_counter() - started
-    if report.violations:
-        _options.found = report
     return report
 
 
@@ -406,7 +500,7 @@ def _usual_quorum(copies: int) -> Quorum:
 
 
 def _schedules(
-    faults_max: int | None, drawn: int, seed: int, given: Sequence[Fate] | None, part: tuple[int, int]
+    faults_max: int | None, drawn: int, seed: int, given: Sequence[Fate | str] | None, part: tuple[int, int]
 ) -> Runs:
     if given is not None:
         return Given(given)

@@ -306,7 +306,7 @@ def test_each_copy_is_source_or_sink_and_no_source_is_blamed_by_an_unblamed_copy
 
 @pytest.mark.parametrize(("children", "majority"), [(2, None), (3, None), (3, 2)])
 def test_the_order_of_the_children_does_not_decide_which_copy_is_right(children: int, majority: int | None) -> None:
-    """I26: no brick is special."""
+    """symmetric-replicas: no brick is special."""
     for marks in all_marks(children):
         found = direction(copies(*marks), Kind.DATA, majority)
         for order in permutations(range(children)):

@@ -1,4 +1,4 @@
-"""A child or the namespace is down: an error, never ENOENT, never a short listing (I18)."""
+"""A child or the namespace is down: an error, never ENOENT, never a short listing (offline-is-error)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When a connection ends, its locks are lost. Every use of an fd through which one was taken then fails (F72, I21)."""
+"""When a connection ends, its locks are lost. Every use of an fd through which one was taken then fails (F72)."""
 
 import errno
 import os

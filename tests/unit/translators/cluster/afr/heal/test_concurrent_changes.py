@@ -9,7 +9,7 @@ import pytest
 import volgraph
 from tests.support.cluster.served_tree import empty_tree
 from volgraph.graph import Gfid, Iatt, Stat
-from volgraph.testing import OK, REQUEST_LOST, Fated, run, simulated
+from volgraph.testing import OK, REQUEST_LOST, FaultInjector, run, simulated
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.changelog import NONE, Changelog
 from volgraph.translators.cluster.afr.quorum import Copy, standing
@@ -18,7 +18,7 @@ from volgraph.translators.cluster.afr.quorum import Copy, standing
 @pytest.mark.parametrize("at", range(20))
 def test_a_replica_that_goes_offline_right_after_its_return_breaks_no_heal(at):
     async def main():
-        a, b = (Fated(name, [Memory(f"{name}-disk")]) for name in "ab")
+        a, b = (FaultInjector(name, [Memory(f"{name}-disk")]) for name in "ab")
         async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as vol:
             await vol.write_bytes("/old", b"old")
             await anyio.sleep(60)
@@ -102,7 +102,7 @@ def test_a_replica_beyond_the_laggard_timeout_is_healed(background):
 
 def test_progress_counts_only_what_was_healed():
     async def main():
-        a, b, c = (Fated(name, [Memory(f"{name}-disk")]) for name in "abc")
+        a, b, c = (FaultInjector(name, [Memory(f"{name}-disk")]) for name in "abc")
         mirror, done = Afr("m", [a, b, c], self_heal_daemon=False), []
         async with volgraph.open(mirror) as vol:
             c.go_down()

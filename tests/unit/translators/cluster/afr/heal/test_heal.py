@@ -12,7 +12,7 @@ from tests.proofs.mutants.stage import Person, stage
 from tests.support.cluster.bench import Bench, afr_of, healed, mirror
 from volgraph.graph import Loc, NewAttributes, fail
 from volgraph.testing.runtime.loop import BACKENDS, run
-from volgraph.testing.sweeps.injection import REPLY_LOST, Fate, Fated, Phase, Where, failing
+from volgraph.testing.sweeps.injection import REPLY_LOST, Fate, FaultInjector, Phase, Where, failing
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.heal.daemon import PAUSE_SECONDS, PAUSE_SECONDS_MAX
 
@@ -198,7 +198,7 @@ def test_a_child_that_comes_back_is_healed_at_once_though_the_healer_pauses(back
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_copy_that_missed_a_write_is_healed_though_its_child_stays_up(backend: str, trouble: Fate) -> None:
     async def main() -> None:
-        children = [Fated(name, [Memory(f"{name}-disk")]) for name in "abc"]
+        children = [FaultInjector(name, [Memory(f"{name}-disk")]) for name in "abc"]
         async with volgraph.open(Afr("mirror", children)) as volume:
             await volume.write_bytes("f", b"old")
             await anyio.sleep(60)

@@ -7,7 +7,7 @@ import anyio
 import volgraph
 from volgraph import Volume
 from volgraph.graph.healing import HealProgress
-from volgraph.testing import Fated, run
+from volgraph.testing import FaultInjector, run
 from volgraph.translators import Afr, Memory
 
 MIB = 1 << 20
@@ -15,7 +15,7 @@ MIB = 1 << 20
 
 async def behind(sizes: list[int], then: Callable[[Volume], Awaitable[None]]) -> None:
     """A mirror of which one copy has missed files of these sizes."""
-    a, b = (Fated(name, [Memory(f"{name}-disk")]) for name in "ab")
+    a, b = (FaultInjector(name, [Memory(f"{name}-disk")]) for name in "ab")
     async with volgraph.open(Afr("m", [a, b], self_heal_daemon=False)) as vol:
         await vol.write_bytes("/other", b"text")
         b.go_down()

@@ -1,5 +1,5 @@
 """Applications' fcntl locks over several children: one that another client could have is lost, and its fd says so; who
-waits for one gets its turn (I21, F72). In virtual time."""
+waits for one gets its turn (sound-locks, F72). In virtual time."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """Applications' fcntl locks over several children: they outlive children that go and come one after the other, and are
-taken once more on each (I21, F72). In virtual time."""
+taken once more on each (sound-locks, F72). In virtual time."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Play a scene, or search for one in which replicated storage violates a guarantee.
+"""`check_consistency`: search for a scene in which replicated storage violates a guarantee.
 
-In a scene, clients use replicated storage while disks and connections fail. `play` runs one and shows the result.
-`hunt` tries fixed and random scenes, and shrinks the one that fails.
+In a scene, clients use replicated storage while disks and connections fail. The check tries fixed and random scenes,
+and shrinks the one that fails.
 """
 
 from __future__ import annotations
@@ -17,20 +17,19 @@ import anyio
 import attrs
 
 from .. import _options
-from .._common import Broken
+from .._common import CheckFailed, innermost_error, quiet, replay_call, spare
 from ..runtime.loop import run
 from ..runtime.transcript import SimLivelock
 from . import scene as register
 from . import stage as timeline
 from .scene import CLIENTS, Line, disks_of, read, text_of
-from .simulate import innermost, spare
-from .stage import Factory, Files, MakesStore, Played, Stage, quiet, refuse_others, seeded
+from .stage import Factory, Files, MakesStore, Played, Stage, refuse_others, seeded
 
 # --- playing one scene ------------------------------------------------------------------------------------------------
 
 STEPS_MAX = 2000, 100_000
 """The livelock limits on task steps: at one instant, and in total. Nine disks and four clients need a tenth of them."""
-NO_PAUSE = "something tries again and again without a pause: let it wait between two tries, as by anyio.sleep(1)"
+NO_PAUSE = "a retry loop never pauses: wait between attempts, for example with anyio.sleep(1)"
 
 
 @attrs.frozen(eq=False)
@@ -54,7 +53,7 @@ class Story:
 
     def __str__(self) -> str:
         table = timeline.table(self.scene, self.played)
-        return f"wrong: {self.wrong}\n{table}" if self.wrong else table
+        return f"violation: {self.wrong}\n{table}" if self.wrong else table
 
     def __repr__(self) -> str:
         return f"Story({self.replay!r})"
@@ -66,36 +65,6 @@ class Story:
     def _repr_svg_(self) -> str:
         """Let notebooks display the story as an image."""
         return self.svg()
-
-
-def play(
-    scene: str,
-    factory: Factory | None = None,
-    *,
-    store: MakesStore | None = None,
-    copies: int = 2,
-    seed: int = 0,
-    backend: str = "asyncio",
-) -> Story:
-    """Play a scene and return its `Story`.
-
-    For example: `print(play("0 one put x; 10 a power", lambda copies: Afr("mirror", copies)))`.
-
-    `factory(copies)` creates the translator over the disks; a put then writes and syncs a file. Alternatively, `store`
-    is your own class, constructed from one `Volume` per disk, with `async put(key, value)` and `async get(key)`. If
-    both are given, `store` gets the single `Volume` over the translator.
-
-    In the scene, the clients `one` to `four` can do `put KEY`, `get KEY`, `loses DISK`, `silent DISK`, `finds DISK` and
-    `dies`. The disks `a`, `b` and so on can do `power`, `dies`, `back`, `full`, `room`, `sick` and `well`. At the end
-    all faults are cleared, and a client named `last` reads every key. Equal arguments give equal stories.
-    """
-    if factory is None and store is None:
-        raise ValueError("name what to play with: play(scene, factory) for a translator, or play(scene, store=...)")
-    refuse_others(factory, disks_of(copies))
-    story = perform(read(scene, copies), factory, store or Files, copies, seed, backend)
-    if story.wrong:
-        _options.found = story
-    return story
 
 
 def perform(
@@ -114,7 +83,7 @@ def perform(
             played = run(main, seed, backend, *STEPS_MAX).value
     except Exception as raised:
         raised.__notes__.pop()  # drop the list of recent tasks, which are internal and mean nothing to the user
-        error = SimLivelock(NO_PAUSE) if isinstance(raised, SimLivelock) else innermost(raised)
+        error = SimLivelock(NO_PAUSE) if isinstance(raised, SimLivelock) else innermost_error(raised)
         error.add_note(f"in the scene {text_of(scene)!r}")
         raise error from None
     return Story(scene, played, *(register.wrong(played.done, played.strict, played.losses) or ("", "")))
@@ -173,16 +142,18 @@ PLAYS_MAX = 300
 
 
 @attrs.define
-class Hunted:
+class ConsistencyStats:
     """Coverage statistics of a search that found nothing. Without puts and power losses, a pass would mean little."""
 
     scenes: int = 0
     met: Counter[str] = attrs.field(factory=Counter)
     errors: Counter[str] = attrs.field(factory=Counter)
     """The errors with which puts failed."""
+    story: Story | None = attrs.field(default=None, repr=False, eq=False)
+    """The last scene. After a replay, print it to see the timeline."""
 
     def add(self, story: Story) -> None:
-        self.scenes += 1
+        self.scenes, self.story = self.scenes + 1, story
         puts = [each for each in story.played.done if each.does == "put"]
         power = [line for line in story.scene if line.does == "power"]
         self.met["puts acknowledged"] += sum(put.acked for put in puts)
@@ -197,63 +168,68 @@ class Hunted:
         return f"{self.scenes} scenes: " + ", ".join(f"{times} {what}" for what, times in self.met.items())
 
 
-def hunt(
+def check_consistency(
     factory: Factory | None = None,
     *,
     store: MakesStore | None = None,
     copies: int = 2,
     clients: int = 2,
-    scenes: int = 200,
+    examples: int = 200,
     seed: int = 0,
-) -> Hunted:
-    """Play scenes until one violates a guarantee: `hunt(lambda copies: Afr("mirror", copies), copies=3)`.
+    replay: str | None = None,
+) -> ConsistencyStats:
+    """Check that acknowledged writes survive crashes, power losses and partitions.
 
-    The first scenes target well-known replication bugs, and the rest are generated from `seed`.
+        testing.check_consistency(lambda disks: Afr("mirror", disks), copies=3)
 
-    An acknowledged put must be visible to all later reads and must survive every power loss. `factory`, `store` and
-    `copies` are as for `play`. On a violation, raise `Broken` with the smallest scene found, as a table, and the text
-    that replays it.
+    Clients put and get values in `examples` scenes. The first scenes target well-known replication bugs, and the rest
+    are generated from `seed`. An acknowledged put must be visible to all later reads. Raise `CheckFailed` with the
+    timeline of the smallest failing scene.
+
+    `factory(disks)` creates the translator over the disks; a put then writes and syncs a file. Alternatively, `store`
+    is your own class, constructed from one `Volume` per disk, with `async put(key, value)` and `async get(key)`. If
+    both are given, `store` gets the single `Volume` over the translator.
+
+    `replay` is one scene, such as `"0 one put x; 10 a power"`. The clients `one` to `four` can do `put KEY`, `get KEY`,
+    `loses DISK`, `silent DISK`, `finds DISK` and `dies`. The disks `a`, `b` and so on can do `power`, `dies`, `back`,
+    `full`, `room`, `sick` and `well`. At the end all faults are cleared, and a client named `last` reads every key.
     """
     __tracebackhide__ = True
     if factory is None and store is None:
-        raise ValueError("name what to hunt in: hunt(factory) for a translator, or hunt(store=...)")
+        raise ValueError("nothing to check: pass a factory for a translator, or store=...")
     if not 1 <= clients <= len(CLIENTS):
         raise ValueError(f"clients={clients}: choose 1 to {len(CLIENTS)}")
-    if scenes < 1:
-        raise ValueError(f"scenes={scenes} would try nothing: choose 1 or more")
     refuse_others(factory, disks_of(copies))
-    if not _options.begin_search():
-        return Hunted()
+    search, stats = _options.search(examples, seed, replay), ConsistencyStats()
+    if search.skipped:
+        return stats
 
     def tried(scene: Sequence[Line]) -> Story:
         return perform(scene, factory, store or Files, copies, seed=0)
 
-    if _options.replay:
-        story = tried(read(_options.replay, copies))
+    if search.replay:
+        story = tried(read(search.replay, copies))
         if story.wrong:
-            raise _broken(story) from story.fault
-    hunted = Hunted()
-    first = seed if _options.seed is None else _options.seed
-    most = 0 if _options.replay else scenes if _options.scenes is None else _options.scenes
-    known = islice(textbook(copies, clients, tried), most // 2)  # so that even a short search tries random scenes
-    for scene in islice(chain(known, _drawn(first, copies, clients)), most):
+            raise _failure(story) from story.fault
+        stats.add(story)
+        return stats
+    fixed = islice(textbook(copies, clients, tried), search.examples // 2)  # even a short search tries random scenes
+    for scene in islice(chain(fixed, _drawn(search.seed, copies, clients)), search.examples):
         story = tried(scene)
         if story.wrong:
             smallest = _Smaller(story, tried).found()
-            raise _broken(smallest) from smallest.fault
-        hunted.add(story)
-    if _options.scenes is not None and _options.scenes < scenes and not _options.replay:
-        warnings.warn(
-            f"--volgraph-scenes={_options.scenes} has cut hunt() short: it plays {scenes} scenes", stacklevel=2
-        )
-    if hunted.scenes and not hunted.met["puts acknowledged"]:
-        ((error, _),) = hunted.errors.most_common(1)
-        raise ValueError(f"no put was ever acknowledged, so nothing was promised. Most ended with {error} ({hunted})")
-    return hunted
+            raise _failure(smallest) from smallest.fault
+        stats.add(story)
+    if search.examples < examples:
+        warnings.warn(f"the command line limits this check to {search.examples} of {examples} scenes", stacklevel=2)
+    if not stats.met["puts acknowledged"]:
+        ((error, _),) = stats.errors.most_common(1)
+        raise ValueError(f"no put was acknowledged, so nothing was tested; most failed with {error} ({stats})")
+    return stats
 
 
-def _broken(story: Story) -> Broken:
-    return Broken(str(story), story.replay, f"assert not play({story.replay!r}, ...).wrong")
+def _failure(story: Story) -> CheckFailed:
+    return CheckFailed(str(story), story.replay, replay_call("check_consistency", story.replay))
 
 
 def _drawn(seed: int, copies: int, clients: int) -> Iterator[list[Line]]:

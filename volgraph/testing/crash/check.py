@@ -1,4 +1,4 @@
-"""`survives`, which tests a program that writes files against power loss, I/O errors and a full disk."""
+"""`check_crash_safety`, which tests a program that writes files against power loss, I/O errors and a full disk."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ from typing import Any, Literal, TypeAlias
 import attrs
 
 from .. import _options
-from .._common import Broken
+from .._common import CheckFailed, replay_call
 from .calls import GoesOnForever, Refusal
 from .images import contents_of_folder, contents_of_image, differences, rebuild
 from .interception import UnseenSyncs, Watch, standing_in
 from .model import ROOT, Born, Ext4Log, Image, Log, Loss, PosixLog, is_legal, losses, read
-from .report import Overdue, Run, deadline, replay_of, told, told_overdue
+from .report import Overdue, Run, deadline, failure_report, overdue_report, replay_of
 
 # --- snapshotting a promise at the time it is made --------------------------------------------------------------------
 
@@ -52,8 +52,8 @@ class Promise:
             self._copy = deepcopy(value, copies)
         except Exception as error:
             raise TypeError(
-                f"survives() copies each promise, as work() may change it later, and cannot copy this"
-                f" {type(value).__name__} ({error}): promise plain data, such as a key and its bytes"
+                f"each promise is copied, and this {type(value).__name__} cannot be ({error}):"
+                " promise plain data, such as a key and its bytes"
             ) from error
         originals = copies.get(id(copies), [])  # deepcopy keeps a list of all the originals under this key
         self._unique = [
@@ -101,14 +101,14 @@ Check: TypeAlias = Callable[[Path, list[Any]], Any]
 
 LOGS = {"posix": PosixLog, "ext4": Ext4Log}
 REFUSALS = {"fail": errno.EIO, "full": errno.ENOSPC}
-STILL_WRITING = "a thread of work() is still writing: end it before work() ends, as by join()"
+STILL_WRITING = "a thread of work() is still writing: join it before work() returns"
 
 _only_one = threading.Lock()
 
 
 @attrs.frozen
-class Survived:
-    """Statistics of a `survives` run that found no violation."""
+class CrashStats:
+    """Statistics of a `check_crash_safety` run that found no violation."""
 
     calls: int
     promises: int
@@ -117,39 +117,39 @@ class Survived:
     failures: int
     """The number of runs in which a call failed or the disk was full."""
     cut_short: bool = False
-    """Whether there were more cases than `most` allows."""
+    """Whether there were more cases than `examples` allows."""
 
     def __str__(self) -> str:
         return (
-            f"{self.calls} calls, {self.promises} promises: kept in {self.losses} states after a loss of power,"
+            f"{self.calls} calls, {self.promises} promises: kept in {self.losses} states after a power loss,"
             f" and in {self.failures} runs in which a call failed or the disk was full"
-            + "; there is more to try, with a greater `most`"
+            + "; raise `examples` to try the remaining cases"
             * self.cut_short
         )
 
 
-def survives(
+def check_crash_safety(
     work: Work,
     check: Check,
     *,
     disk: Literal["posix", "ext4"] = "posix",
-    replay: str = "",
-    seed: int = 0,
-    most: int = 2000,
     timeout: float = 10.0,
-) -> Survived:
-    """Run `work(folder)`, then call `check(folder, promised)` on each state in which a fault may leave its files.
+    examples: int = 2000,
+    seed: int = 0,
+    replay: str | None = None,
+) -> CrashStats:
+    """Run `work(directory)`, then `check(directory, promised)` on each state in which a fault may leave its files.
 
     `work` is the unmodified program, which writes files below an empty directory. Each value that it yields is promised
     from that point on; if it does not yield, its return value is promised. `check` restarts the program and raises an
-    exception if a promise is broken.
+    exception if a promise is broken, which is reported as `CheckFailed`.
 
     The states tried are those after a power loss at any point, after a failure of each call, and after the disk fills
     up; the latter two are combined with a power loss. `disk="ext4"` assumes the guarantees of ext4, which are stronger
     than those of POSIX.
 
-    `replay` reruns the one case that a failure printed. `most` limits the number of cases; if there are more, `seed`
-    selects among them.
+    `replay` reruns the one case that a failure printed. `examples` limits the number of cases; if there are more,
+    `seed` selects among them.
 
     A fault must not make the program hang. `work` and `check` each get `timeout` seconds, plus four times what both
     took without a fault (in a replay, only `timeout`). The limit uses SIGALRM, so it does not apply outside the main
@@ -173,18 +173,13 @@ def survives(
     __tracebackhide__ = True
     if disk not in LOGS:
         raise ValueError(f"disk={disk!r}: choose one of {', '.join(map(repr, LOGS))}")
-    if not _options.begin_search():
-        return Survived(0, 0, 0, 0)
-    replay = _options.replay or replay
-    seed = seed if _options.seed is None else _options.seed
-    is_cut = _options.scenes is not None and _options.scenes < most
-    most = most if _options.scenes is None else _options.scenes
-    if most < 1:
-        raise ValueError(f"most={most} would try nothing: choose 1 or more")
+    search = _options.search(examples, seed, replay)
+    if search.skipped:
+        return CrashStats(0, 0, 0, 0)
     if not timeout > 0:
         raise ValueError(f"timeout={timeout}: choose more than 0 seconds, or math.inf for no limit")
     if not _only_one.acquire(blocking=False):
-        raise RuntimeError("survives() is running already: it watches the whole process, so run one after the other")
+        raise RuntimeError("a crash test is already running: each watches the whole process, so run one at a time")
     watch, syncs = Watch(), UnseenSyncs()
     try:
         with (
@@ -192,13 +187,13 @@ def survives(
             standing_in(watch.stand_ins() | syncs.stand_ins()),
         ):
             folder = os.path.join(os.path.realpath(above), "folder")
-            trial = _Trial(work, check, watch, syncs, folder, LOGS[disk], most, timeout)
-            if replay:
-                return trial.again(replay)
-            survived = trial.all(random.Random(seed))
-            if is_cut and survived.cut_short:
-                warnings.warn(f"--volgraph-scenes={most} has cut survives() short: there is more to try", stacklevel=2)
-            return survived
+            trial = _Trial(work, check, watch, syncs, folder, LOGS[disk], search.examples, timeout)
+            if search.replay:
+                return trial.again(search.replay)
+            stats = trial.all(random.Random(search.seed))
+            if search.examples < examples and stats.cut_short:
+                warnings.warn(f"the command line limits this check to {search.examples} cases", stacklevel=2)
+            return stats
     finally:
         _only_one.release()
 
@@ -229,19 +224,19 @@ class _Trial:
     _threads: list[threading.Thread] = attrs.field(factory=threading.enumerate)
     """The threads that existed before the program started."""
 
-    def all(self, rng: random.Random) -> Survived:
+    def all(self, rng: random.Random) -> CrashStats:
         __tracebackhide__ = True
         began = time.monotonic()
         whole = self.run()
         if not whole.log.effects:
             raise ValueError(
-                "work() has written nothing below the folder that it gets, so there is nothing to lose: hand the folder"
-                " on to the program"
+                "work() has written nothing below its directory, so there is nothing to lose: pass the directory to the"
+                " program"
             )
         every = range(1, whole.log.calls + 1)
         end = Loss(whole.log.calls)
         if error := self._fault(whole, end, is_first=True):
-            error.add_note("survives: nothing was lost yet, and no call failed: `work` and `check` do not agree")
+            error.add_note("this failed without any fault: `work` and `check` do not agree")
             raise error
         self.seconds += 4 * (time.monotonic() - began)  # do not mistake a slow program for a hung one
         self._met.add(self._key(whole, end))
@@ -253,9 +248,9 @@ class _Trial:
         for refusal in refusals:
             run = self.run(*refusal)
             self._try(run, losses(run.log, [run.log.calls], rng), 4)
-        return Survived(whole.log.calls, len(whole.promises), power, len(refusals), cut_short)
+        return CrashStats(whole.log.calls, len(whole.promises), power, len(refusals), cut_short)
 
-    def again(self, text: str) -> Survived:
+    def again(self, text: str) -> CrashStats:
         __tracebackhide__ = True
         refused = re.match(r"(fail|full) (\d+) ", text)
         run = self.run(refused[1], int(refused[2])) if refused else self.run()
@@ -263,7 +258,7 @@ class _Trial:
         durable = run.log.pinned(loss.calls)
         page = None if loss.page and loss.page.write in durable else loss.page
         self._judge(run, attrs.evolve(loss, lost=loss.lost - durable, page=page))
-        return Survived(run.log.calls, len(run.promises), not refused, bool(refused))
+        return CrashStats(run.log.calls, len(run.promises), not refused, bool(refused))
 
     # --- running ------------------------------------------------------------------------------------------------------
 
@@ -298,13 +293,13 @@ class _Trial:
                     promises.append((run.log.calls, Promise(promise)))
         except Overdue as error:
             end = Loss(len(run.calls))
-            raise self._broken(told_overdue(run, end, error), run, end) from None
+            raise self._failure(overdue_report(run, end, error), run, end) from None
         except GoesOnForever:
-            run.end = "tries again for ever"
+            run.end = "retries forever"
         except (Exception, SystemExit) as error:
             if not run.refusal:
                 raise
-            run.end = f"ends with {type(error).__name__}: {error}"
+            run.end = f"exits with {type(error).__name__}: {error}"
         return promises
 
     def _compare(self, run: Run) -> None:
@@ -319,14 +314,14 @@ class _Trial:
         if strange:
             names = ", ".join(strange[:5]) + " and others" * (len(strange) > 5)
             error = ValueError(
-                f"{names}: changed past Python's file functions, by sqlite3, mmap, a child process, io.FileIO or a"
-                " library in C. survives() cannot know what a loss of power does to such a file. Give the library an"
-                ' open file: `with open(folder / "t.parquet", "wb") as file: table.to_parquet(file)`. If it writes past'
-                " an open file too, as numpy.save does, give it an io.BytesIO, and write the bytes of that to the file"
-                " yourself. If it takes neither, keep its files out of the folder, and test the rest"
+                f"{names}: changed without Python's file functions (by sqlite3, mmap, a child process, io.FileIO or a"
+                " C library), so a power loss cannot be simulated\n"
+                'hint: pass an open file: `with open(directory / "t.parquet", "wb") as file: table.to_parquet(file)`\n'
+                "hint: if that is bypassed too, as by numpy.save, pass an io.BytesIO and write its bytes yourself\n"
+                "hint: otherwise keep those files out of the directory, and test the rest"
             )
             if self._goes_on():
-                error.add_note("survives: or a thread that work() has left behind is still writing")
+                error.add_note("or a thread that work() started is still writing")
             raise error
 
     def _empty(self) -> None:
@@ -374,11 +369,11 @@ class _Trial:
         if error is None:
             return
         loss, error = self._smaller(run, loss, error)
-        raise self._broken(told(run, loss, error, self._does_ext4_keep_it(run, loss)), run, loss) from error
+        raise self._failure(failure_report(run, loss, error, self._does_ext4_keep_it(run, loss)), run, loss) from error
 
-    def _broken(self, story: str, run: Run, loss: Loss) -> Broken:
+    def _failure(self, report: str, run: Run, loss: Loss) -> CheckFailed:
         replay = replay_of(run, loss)
-        return Broken(story.replace(f"{self.folder}/", ""), replay, f"survives(..., replay={replay!r})")
+        return CheckFailed(report.replace(f"{self.folder}/", ""), replay, replay_call("check_crash_safety", replay))
 
     def _does_ext4_keep_it(self, run: Run, loss: Loss) -> bool:
         """Return whether ext4 rules out this loss. Finding out requires running the program again."""

@@ -1,4 +1,4 @@
-"""Fated: each fate at each place, as the caller hears it and as the brick has it."""
+"""FaultInjector: each fate at each place, as the caller hears it and as the brick has it."""
 
 import errno
 from collections.abc import Iterator
@@ -33,7 +33,7 @@ from volgraph.testing.sweeps.injection import (
     REPLY_LOST,
     REQUEST_LOST,
     Fate,
-    Fated,
+    FaultInjector,
     Moment,
     Phase,
     Where,
@@ -49,9 +49,9 @@ COUNTERS = {"trusted.afr.b": bytes(11) + b"\1"}
 
 
 @pytest.fixture
-def fated() -> Iterator[Fated]:
+def fated() -> Iterator[FaultInjector]:
     """Over a brick with one file."""
-    top = Fated("a", [Memory("disk")])
+    top = FaultInjector("a", [Memory("disk")])
     with opened_by_hand(top):
         by_hand(a_file(top))
         yield top
@@ -71,32 +71,32 @@ def write(top: Translator, data: bytes = b"new!") -> object:
     return top.writev(owned(b"w"), Fd(FILE_GFID), data, 0)
 
 
-def test_a_done_stays_a_done(fated: Fated) -> None:
+def test_a_done_stays_a_done(fated: FaultInjector) -> None:
     assert type(write(fated)) is ReadyReply
 
 
-def test_a_lost_request_never_reaches_the_child(fated: Fated) -> None:
+def test_a_lost_request_never_reaches_the_child(fated: FaultInjector) -> None:
     fated.fates = {Where("writev"): REQUEST_LOST}
 
     assert errno_of(lambda: write(fated)) == errno.ENOTCONN
     assert by_hand(contents(fated.child)) == OLD
 
 
-def test_a_lost_reply_hides_what_the_child_did(fated: Fated) -> None:
+def test_a_lost_reply_hides_what_the_child_did(fated: FaultInjector) -> None:
     fated.fates = {Where("writev"): REPLY_LOST}
 
     assert errno_of(lambda: write(fated)) == errno.ENOTCONN
     assert by_hand(contents(fated.child)) == b"new!" + OLD[4:]
 
 
-def test_an_error_is_given_and_nothing_done(fated: Fated) -> None:
+def test_an_error_is_given_and_nothing_done(fated: FaultInjector) -> None:
     fated.fates = {Where("writev"): failing(errno.ENOSPC)}
 
     assert errno_of(lambda: write(fated)) == errno.ENOSPC
     assert by_hand(contents(fated.child)) == OLD
 
 
-def late(fated: Fated, fate: Fate) -> ReplyFuture[object]:
+def late(fated: FaultInjector, fate: Fate) -> ReplyFuture[object]:
     fated.fates = {Where("writev"): fate}
     answer = write(fated)
     assert isinstance(answer, ReplyFuture)
@@ -106,7 +106,7 @@ def late(fated: Fated, fate: Fate) -> ReplyFuture[object]:
 
 
 @pytest.mark.parametrize("fate", [LATE, REPLY_LATE])
-def test_a_late_answer_comes_when_it_is_told_to(fated: Fated, fate: Fate) -> None:
+def test_a_late_answer_comes_when_it_is_told_to(fated: FaultInjector, fate: Fate) -> None:
     answer = late(fated, fate)
     before = by_hand(contents(fated.child)) or b""
     fated.catch_up()
@@ -117,7 +117,7 @@ def test_a_late_answer_comes_when_it_is_told_to(fated: Fated, fate: Fate) -> Non
     assert not fated.owing
 
 
-def test_a_late_refusal_does_nothing(fated: Fated) -> None:
+def test_a_late_refusal_does_nothing(fated: FaultInjector) -> None:
     answer = late(fated, failing_late(errno.ENOSPC))
     fated.catch_up()
 
@@ -125,7 +125,7 @@ def test_a_late_refusal_does_nothing(fated: Fated) -> None:
     assert (by_hand(contents(fated.child)) or b"")[:4] == OLD[:4]
 
 
-def test_what_is_late_when_the_connection_breaks_is_never_done(fated: Fated) -> None:
+def test_what_is_late_when_the_connection_breaks_is_never_done(fated: FaultInjector) -> None:
     answer = late(fated, LATE)
     fated.lose_locks()
     fated.catch_up()
@@ -134,7 +134,7 @@ def test_what_is_late_when_the_connection_breaks_is_never_done(fated: Fated) -> 
     assert (by_hand(contents(fated.child)) or b"")[:4] == OLD[:4]
 
 
-def test_moments_say_that_an_answer_was_owed(fated: Fated) -> None:
+def test_moments_say_that_an_answer_was_owed(fated: FaultInjector) -> None:
     fates = iter([LATE, OK])
     fated.watch(lambda moment: next(fates))
     write(fated)
@@ -144,7 +144,7 @@ def test_moments_say_that_an_answer_was_owed(fated: Fated) -> None:
     assert [(moment.owing, moment.answered) for moment in fated.moments] == [(False, False), (True, True)]
 
 
-def test_a_short_write_says_how_much_it_wrote(fated: Fated) -> None:
+def test_a_short_write_says_how_much_it_wrote(fated: FaultInjector) -> None:
     fated.fates = {Where("writev"): short(3)}
     answer = write(fated)
 
@@ -153,7 +153,7 @@ def test_a_short_write_says_how_much_it_wrote(fated: Fated) -> None:
     assert by_hand(contents(fated.child)) == b"n" + OLD[1:]
 
 
-def test_a_lost_connection_gives_the_locks_back_and_an_error_does_not(fated: Fated) -> None:
+def test_a_lost_connection_gives_the_locks_back_and_an_error_does_not(fated: FaultInjector) -> None:
     fated.fates = {Where("writev", 0): failing(errno.EIO), Where("writev", 1): REQUEST_LOST}
     fated.inodelk(owned(b"w"), "d", Loc(FILE_GFID), LockCommand.SET, LOCK)
 
@@ -163,7 +163,7 @@ def test_a_lost_connection_gives_the_locks_back_and_an_error_does_not(fated: Fat
     fated.inodelk(owned(b"other"), "d", Loc(FILE_GFID), LockCommand.SET, LOCK)
 
 
-def test_ordinals_count_by_fop_by_phase_and_over_all(fated: Fated) -> None:
+def test_ordinals_count_by_fop_by_phase_and_over_all(fated: FaultInjector) -> None:
     fated.fates = {Where("writev", 1): failing(1), Where(Phase.OP, 2): failing(2), Where("*", 4): failing(3)}
 
     write(fated)  # writev 0, op 0, any 0
@@ -174,7 +174,7 @@ def test_ordinals_count_by_fop_by_phase_and_over_all(fated: Fated) -> None:
     write(fated)
 
 
-def test_phases_are_told_by_owner_and_order(fated: Fated) -> None:
+def test_phases_are_told_by_owner_and_order(fated: FaultInjector) -> None:
     fated.watch(lambda _: OK)
     for owner in (b"1", b"2"):  # two changes, one begun while the other is under way
         fated.inodelk(owned(owner), owner.decode(), Loc(FILE_GFID), LockCommand.SET, LOCK)
@@ -201,7 +201,7 @@ def test_phases_are_told_by_owner_and_order(fated: Fated) -> None:
     assert [moment.ordinal for moment in fated.moments if moment.phase is Phase.PRE_OP] == [0, 1, 2]
 
 
-def test_entry_locks_are_lock_and_unlock(fated: Fated) -> None:
+def test_entry_locks_are_lock_and_unlock(fated: FaultInjector) -> None:
     fated.watch(lambda _: OK)
     for command in (EntryLockCommand.TRY, EntryLockCommand.UNLOCK, EntryLockCommand.LOCK):
         fated.entrylk(owned(b"1"), "d", Loc(ROOT_GFID), b"x", command, LockType.WRITE)
@@ -209,7 +209,7 @@ def test_entry_locks_are_lock_and_unlock(fated: Fated) -> None:
     assert [moment.phase for moment in fated.moments] == [Phase.LOCK, Phase.UNLOCK, Phase.LOCK]
 
 
-def test_moments_say_what_the_caller_heard(fated: Fated) -> None:
+def test_moments_say_what_the_caller_heard(fated: FaultInjector) -> None:
     def decide(moment: Moment) -> Fate:
         return REPLY_LOST if moment.fop == "xattrop" else OK
 
@@ -222,7 +222,7 @@ def test_moments_say_what_the_caller_heard(fated: Fated) -> None:
     assert [moment.error and moment.error.errno for moment in fated.moments] == [None, errno.ENOTCONN, errno.ESTALE]
 
 
-def test_a_child_that_is_down_is_down_for_its_parent(fated: Fated) -> None:
+def test_a_child_that_is_down_is_down_for_its_parent(fated: FaultInjector) -> None:
     fated.inodelk(owned(b"w"), "d", Loc(FILE_GFID), LockCommand.SET, LOCK)
     fated.go_down("unplugged")
 
@@ -237,7 +237,7 @@ def test_a_child_that_is_down_is_down_for_its_parent(fated: Fated) -> None:
 
 
 def test_one_that_starts_unreachable_never_says_that_it_is_up() -> None:
-    top = Fated("a", [Memory("disk")], reachable=False)
+    top = FaultInjector("a", [Memory("disk")], reachable=False)
 
     with opened_by_hand(top):
         assert top.state is State.DOWN
@@ -271,7 +271,7 @@ async def test_fates_are_the_same_for_a_child_that_answers_later(
     fate: Fate, kind: XattropKind, heard: int, done: int
 ) -> None:
     below = Later("later", [Memory("disk")])
-    top = Fated("a", [below], fates={Where(Phase.PRE_OP): fate})
+    top = FaultInjector("a", [below], fates={Where(Phase.PRE_OP): fate})
     async with Graph(top, simulated(1)):
         try:
             await top.xattrop(owned(b"w"), Loc(ROOT_GFID), kind, COUNTERS)
@@ -293,7 +293,7 @@ def test_stepping_by_hand_refuses_to_wait() -> None:
     anyio.run(main)
 
 
-def test_a_graph_opened_by_hand_runs_work_when_it_is_started(fated: Fated) -> None:
+def test_a_graph_opened_by_hand_runs_work_when_it_is_started(fated: FaultInjector) -> None:
     async def work(value: int) -> int:
         if not value:
             raise OSError(errno.EIO, "none")

@@ -1,0 +1,39 @@
+"""Simulate a process restart: build a stopped stack again, over the same storage."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from volgraph.graph import Translator, children_first
+from volgraph.translators.storage.memory import Memory
+
+
+def rebuilt(top: Translator, suffix: str = "") -> Translator:
+    """Return a new stack in which every node is constructed with its original arguments.
+
+    What an argument refers to, such as a directory or a dict, therefore survives, and all other state is lost. A
+    `Memory` keeps its store, which stands for a disk. `suffix` is appended to every name.
+    """
+    new: dict[Translator, Translator] = {}
+
+    def argument(node: Translator, value: Any) -> Any:
+        if isinstance(value, Translator):
+            return new.get(value, value)
+        if isinstance(value, Iterator):  # a generator of children, which is exhausted
+            value = node.children
+        if isinstance(value, list | tuple) and any(isinstance(each, Translator) for each in value):
+            return [argument(node, each) for each in value]
+        return value
+
+    for node in children_first(top):
+        args, kwargs = vars(node)["_made_with"]
+        args, kwargs = [argument(node, each) for each in args], {key: argument(node, kwargs[key]) for key in kwargs}
+        if suffix and "name" in kwargs:
+            kwargs["name"] += suffix
+        elif suffix and args[:1] == [node.name]:
+            args[0] += suffix
+        new[node] = again = type(node)(*args, **kwargs)
+        if isinstance(node, Memory) and isinstance(again, Memory):
+            again.store = node.store
+    return new[top]
