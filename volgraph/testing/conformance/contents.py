@@ -27,13 +27,11 @@ from volgraph.graph.helpers import read_in_full, write_in_full
 from volgraph.graph.xdata import CHANGED, DRIFT_KEY, OUT_OF_BAND, UNCHANGED
 from volgraph.translators.storage.memory import PAGE, Memory
 
-from ..payloads import payload
 from .harness import Chapter, FopBench, Refusal, at, half_written, holds, same
 
 contents = Chapter()
 
 DIGITS = b"0123456789"
-MUCH = payload(300_001)
 FAR = (1 << 32) + 5
 LAST = (1 << 63) - 1
 """The largest offset."""
@@ -80,17 +78,17 @@ async def a_write_changes_its_range_only(bench: FopBench) -> None:
 async def large_contents_at_odd_offsets_survive(bench: FopBench) -> None:
     """A read or write of this size may be short, provided that `end` or `count` reports it."""
     fd = await bench.created()
-    for offset in range(0, len(MUCH), 70_001):
-        piece = MUCH[offset : offset + 70_001]
+    for offset in range(0, len(bench.large), 70_001):
+        piece = bench.large[offset : offset + 70_001]
         await write_in_full(bench.top, bench.call(), fd, piece, offset)
         size = (await bench.top.fstat(bench.call(), fd)).iatt.size
         same(size, offset + len(piece), "size after writev has counted so many bytes as written")
     found = await read(bench, fd)
-    same(len(found), len(MUCH), "bytes read until readv says `end`, or has no more")
-    if found != MUCH:
-        first = next(place for place, byte in enumerate(found) if byte != MUCH[place])
-        same(found[first : first + 8], MUCH[first : first + 8], f"contents at {first}")
-    same(await read(bench, fd, 8192, 4095), MUCH[4095 : 4095 + 8192], "a piece across pages")
+    same(len(found), len(bench.large), "bytes read until readv says `end`, or has no more")
+    if found != bench.large:
+        first = next(place for place, byte in enumerate(found) if byte != bench.large[place])
+        same(found[first : first + 8], bench.large[first : first + 8], f"contents at {first}")
+    same(await read(bench, fd, 8192, 4095), bench.large[4095 : 4095 + 8192], "a piece across pages")
 
 
 @contents()
@@ -103,10 +101,10 @@ async def a_write_that_finds_no_room_is_not_acknowledged(bench: FopBench) -> Non
         brick.size_limit = max(1, brick.store.pages) * PAGE
     acknowledged = b""
     with suppress(OSError):
-        count = (await bench.top.writev(bench.call(), fd, MUCH, len(DIGITS))).count
+        count = (await bench.top.writev(bench.call(), fd, bench.large, len(DIGITS))).count
         await bench.top.fsync(bench.call(), fd, 0)
         await bench.top.flush(bench.call(), fd)
-        acknowledged = MUCH[:count]
+        acknowledged = bench.large[:count]
     for brick, limit in limits.items():
         brick.size_limit = limit
     if acknowledged:
@@ -583,10 +581,10 @@ async def a_short_write_of_a_disk_is_completed_or_told(bench: FopBench) -> None:
     fd = await bench.created()
     acknowledged = b""
     with bench.disks.failing(writev=half_written):
-        await write_in_full(bench.top, bench.call(), fd, MUCH[:10_000], 0)
+        await write_in_full(bench.top, bench.call(), fd, bench.large[:10_000], 0)
         await bench.top.fsync(bench.call(), fd, 0)
         await bench.top.flush(bench.call(), fd)
-        acknowledged = MUCH[:10_000]
+        acknowledged = bench.large[:10_000]
     if acknowledged:
         told = f"the disks wrote a part and said so, but writev counted all {len(acknowledged)} bytes"
         holds(await bench.contents(fd.gfid) == acknowledged, f"{told}: they cannot be read")
