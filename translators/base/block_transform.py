@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import io
 import os
 import zlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -334,17 +335,17 @@ class BlockTransform(Translator):
     # --- writing ------------------------------------------------------------------------------------------------------
 
     async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Written:
-        handle, plain = self._handle(fd, os.O_RDONLY), bytes(data)
+        handle = self._handle(fd, os.O_RDONLY)
         flags |= handle.flags
-        _check_range(offset, len(plain))
+        _check_range(offset, len(data))
 
         async def write(file: _StoredFile) -> Written:
             start = file.size if flags & os.O_APPEND else offset
             xdata = {APPEND_KEY: 1} if start == file.size and call.asked(APPEND_KEY) is not None else {}
-            if plain:
-                await file.write(plain, start, flags & (os.O_SYNC | os.O_DSYNC))
+            if len(data):
+                await file.write(data, start, flags & (os.O_SYNC | os.O_DSYNC))
             xdata |= {key: value for key, value in file.xdata.items() if key != APPEND_KEY}
-            return Written(len(plain), file.pre, await file.post(), xdata or None)
+            return Written(len(data), file.pre, await file.post(), xdata or None)
 
         return await self._locked(call, handle, LockType.WRITE, write)
 
@@ -487,12 +488,14 @@ class _StoredFile:
         length = min(stop, node.stored_size(self.size)) - start
         if len(stored) < length:
             raise OSError(errno.EBADMSG, "the end of the file is missing")
-        header, decode, hole = await self._load_header(), node.decode, self._hole
-        pieces = (stored[at : min(at + step, length)] for at in range(0, length, step))
-        plain = [hole[:block] if each == hole else decode(header, at, each) for at, each in enumerate(pieces, first)]
-        return b"".join(plain)[offset - first * block : end - first * block]
+        header, decode, hole, view = await self._load_header(), node.decode, self._hole, memoryview(stored)[:length]
+        plain = io.BytesIO()  # a list and a join would double the memory, whose page faults cost more than a cipher
+        for index, at in enumerate(range(0, length, step), first):
+            each = view[at : at + step].tobytes()
+            plain.write(hole[:block] if each == hole else decode(header, index, each))
+        return plain.getvalue()[offset - first * block : end - first * block]
 
-    async def _fetch(self, length: int, start: int) -> bytes:
+    async def _fetch(self, length: int, start: int) -> Buffer:
         """Read stored bytes, and learn the size if it is unknown."""
         length = min(length, OFFSET_MAX - start)
         reply = await self._child.readv(self._reader, self._fd, length, start)
@@ -501,7 +504,7 @@ class _StoredFile:
             self.size = self.pre.size
         done = len(reply.data)
         if reply.end or done in (0, length):
-            return bytes(reply.data)
+            return reply.data
         return bytes(reply.data) + await read_in_full(self._child, self._reader, self._fd, length - done, start + done)
 
     async def _read_block(self, index: int) -> bytes:
@@ -539,7 +542,7 @@ class _StoredFile:
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
-    async def write(self, data: bytes, offset: int, flags: int = 0) -> None:
+    async def write(self, data: Buffer, offset: int, flags: int = 0) -> None:
         """Write `data`, or with none extend the file to `offset`.
 
         Only blocks that keep some of their data are read, so a damaged block can be overwritten.
@@ -550,17 +553,18 @@ class _StoredFile:
         first, skip = divmod(offset, block)
         head = (await self._read_block(first))[:skip].ljust(skip, b"\0") if skip else b""
         tail = (await self._read_block(end // block))[end % block :] if end % block and end < self.size else b""
-        plain = head + data + tail
+        plain = memoryview(b"".join((head, data, tail)) if head or tail else data)
         room = features_of(self._child).max_write - self._node.header_size - self._node.overhead
         count = max(room // self._step, 1)
         for at in range(0, max(len(plain), 1), count * block):
             await self._put(first + at // block, plain[at : at + count * block], flags)
 
-    async def _put(self, index: int, plain: bytes, flags: int) -> None:
+    async def _put(self, index: int, plain: memoryview, flags: int) -> None:
         """Replace the blocks from `index` on. If extending the file fails, as on a full disk, restore its old end."""
         block, size = self._block, self.size
         last, end = size // block, index * block + len(plain)
-        kept = await self._read_block(last) if index > last else plain[(last - index) * block : size - index * block]
+        old_end = slice((last - index) * block, size - index * block)
+        kept = await self._read_block(last) if index > last else bytes(plain[old_end])
         if size:
             await self._load_header()
         try:
@@ -574,19 +578,23 @@ class _StoredFile:
             raise
         self.size = max(size, end)
 
-    async def _store(self, index: int, plain: bytes, flags: int, *, is_end: bool) -> None:
+    async def _store(self, index: int, plain: Buffer, flags: int, *, is_end: bool) -> None:
         """Encode blocks and write them in one call, with the header if the file is empty."""
         node, block, prefix = self._node, self._block, b""
         if self._header is None:
             self._header = prefix = node.new_header()
-        header, encode = self._header, node.encode
-        starts = range(0, len(plain) + is_end, block)
-        encoded = [encode(header, number, plain[at : at + block]) for number, at in enumerate(starts, index)]
-        stored = b"".join([prefix, *encoded])
-        if len(stored) != len(prefix) + len(plain) + node.overhead * len(starts) or len(header) != node.header_size:
-            raise OSError(errno.EIO, f"{node.name}: encode or new_header returned the wrong number of bytes")
-        if any(each == self._hole and any(plain[at : at + block]) for at, each in zip(starts, encoded, strict=True)):
-            raise OSError(errno.EIO, f"{node.name}: encode returned only zeros, which would be read as a hole")
+        header, encode, hole, starts = self._header, node.encode, self._hole, range(0, len(plain) + is_end, block)
+        if len(header) != node.header_size:
+            raise OSError(errno.EIO, f"{node.name}: new_header returned the wrong number of bytes")
+        stored, done = bytearray(len(prefix) + len(plain) + node.overhead * len(starts)), len(prefix)
+        stored[:done] = prefix
+        for number, at in enumerate(starts, index):
+            data = bytes(plain[at : at + block])
+            each = encode(header, number, data)
+            if len(each) != len(data) + node.overhead or (each == hole and any(data)):
+                raise OSError(errno.EIO, f"{node.name}: encode returned the wrong number of bytes, or only zeros")
+            stored[done : done + len(each)] = each
+            done += len(each)
         start = self._place(index) - len(prefix)
         if not stored:  # without overhead, only the size marks an empty last block
             self._changed((await self._child.ftruncate(self._call, self._fd, start)).post)

@@ -41,7 +41,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.admin import Diagnosable
 from volgraph.graph.options import path
-from volgraph.graph.status import Code, Impact, Problem, Remedy
+from volgraph.graph.status import Code, Impact, Problem, Remedy, refusal
 from volgraph.translators.base import BlockTransform, Files
 from volgraph.translators.common import encryption
 from volgraph.translators.common.encryption import FileKey, Key, Secret
@@ -101,6 +101,8 @@ class Cipher(BlockTransform, Diagnosable):
     """Counts the times that the child went down. It may come back with another disk."""
     _checked: int | None = attrs.field(init=False, default=None, repr=False)
     """The connection on which the key was last accepted."""
+    _is_checking: bool = attrs.field(init=False, default=False, repr=False)
+    """The child has come up, and the first check of its key has not ended."""
     _refusal: OSError | None = attrs.field(init=False, default=None, repr=False)
 
     def problems(self) -> Sequence[tuple[str | None, str, str]]:
@@ -148,7 +150,7 @@ class Cipher(BlockTransform, Diagnosable):
                     await self.graph.next_change()
         if self.child.state is State.UP and (error := await self._check_key()) and error.errno in REFUSALS:
             self.child.notify(ParentDown(self))
-            raise OSError(error.errno, f"{self.name}: {error.strerror}\nhint: {self._remedy(error).purpose}")
+            raise refusal(error.errno, f"{self.name}: {error.strerror}", self._remedy(error))
 
     async def _check_key(self) -> OSError | None:
         connection = self._connection
@@ -159,10 +161,14 @@ class Cipher(BlockTransform, Diagnosable):
         self._checked = connection
         return None
 
+    @property
+    def settled(self) -> bool:
+        return not self._is_checking
+
     def notify(self, event: Event) -> None:
         if isinstance(event, ChildDown):
             self._connection += 1
-            self._refusal = None
+            self._is_checking, self._refusal = False, None
         if isinstance(event, ParentUp):
             if not self._child_woken:
                 super().notify(event)
@@ -182,6 +188,7 @@ class Cipher(BlockTransform, Diagnosable):
         elif self.child.state is State.UP and self._checked == self._connection:
             self.rise(ChildUp(self))
         elif self.child.state is State.UP:
+            self._is_checking = True
             self.tasks.start_daemon(self._come_up(self._connection))
 
     async def _come_up(self, connection: int) -> None:
@@ -189,6 +196,7 @@ class Cipher(BlockTransform, Diagnosable):
             error = await self._check_key()
             if connection != self._connection:
                 return
+            self._is_checking = False
             if error is None:
                 self.rise(ChildUp(self))
                 return
@@ -211,8 +219,8 @@ class Cipher(BlockTransform, Diagnosable):
             Problem(Code.MISCONFIGURED, self.name, self.down_reason, (self._remedy(self._refusal),), Impact.OFFLINE)
         ]
 
-    def _remedy(self, refusal: OSError) -> Remedy:
-        if refusal.errno == errno.ENOKEY:
+    def _remedy(self, error: OSError) -> Remedy:
+        if error.errno == errno.ENOKEY:
             return Remedy(f"encrypt into an empty directory, or restore {RECORD_PATH} if it was lost")
         given = self.key_file or self.passphrase_file
         return Remedy(f"{given} does not open {self.child.name}: name the right file in the spec, and restart")
@@ -308,9 +316,8 @@ class _KeyStore:
                 self.is_saved = all(copies)
                 return copies
         self.key = None
-        for refusal in errors:
-            if refusal.errno == errno.EKEYREJECTED:
-                raise refusal
+        if rejections := [each for each in errors if each.errno == errno.EKEYREJECTED]:
+            raise rejections[0]
         if {*await self._files().listdir("/")} - {"lost+found", RECORD_NAME.decode()}:
             if await self._read_copies() != copies:  # another client has just stored the record and its first file
                 return await self.load()

@@ -61,7 +61,7 @@ def test_a_wrong_key_is_named(key, tmp_path, words):
 
     assert done.returncode != 0
     assert "wrong key" in done.stdout + done.stderr
-    assert str(key) in done.stdout + done.stderr
+    assert f"\nhint: {key}" in done.stdout + done.stderr
 
 
 def test_without_cryptography_only_a_spec_with_a_cipher_fails(key, tmp_path):

@@ -1,10 +1,13 @@
 """features/cipher on one brick: the stored form, damage, keys and options."""
 
+import ast
 import errno
+import inspect
 import os
 import random
 import shutil
 import tempfile
+from importlib import import_module
 
 import pytest
 
@@ -12,7 +15,7 @@ import volgraph
 from tests.support.cases import soak
 from tests.support.waiting import until
 from volgraph import SpecError, testing
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, State
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, State
 from volgraph.graph.status import Code, Impact
 from volgraph.translators import Afr, Cipher, Memory, Posix, Unify
 from volgraph.translators.base import Files
@@ -57,6 +60,19 @@ def test_the_cipher_keeps_every_contract(secrets, disk, brick):
         return Memory("brick") if brick == "memory" else Posix("brick", directory=tempfile.mkdtemp(dir=disk))
 
     testing.check(lambda child: Cipher("cipher", [child], **secrets["key"]), brick=new_brick)
+
+
+def test_the_cipher_uses_only_the_public_api_and_its_format():
+    public = {"graph", "graph.admin", "graph.options", "graph.status", "translators.base"}
+    source = ast.parse(inspect.getsource(import_module(Cipher.__module__)))
+    imports = [node for node in ast.walk(source) if isinstance(node, ast.ImportFrom)]
+    names = [f"{node.module}.{alias.name}" for node in imports for alias in node.names]
+    ours = {name.removeprefix("volgraph.") for name in names if name.startswith("volgraph.")}
+    others = {name for name in ours if name.rpartition(".")[0] not in public}
+
+    assert not any(node.level for node in imports)
+    assert others
+    assert all(name.startswith("translators.common.encryption") for name in others)
 
 
 @pytest.mark.parametrize("size", [0, 1, 4096, 10000, (2 << 20) + 5])
@@ -203,6 +219,16 @@ async def test_a_child_that_returns_with_another_key_stays_offline(secrets):
         brick.restart()
         await until(lambda: leg.state is State.UP)
         assert leg.diagnose() == ()
+
+
+async def test_opening_waits_for_the_check_of_a_child_that_was_down(secrets):
+    brick = Memory("brick")
+    brick.crash()
+    async with Graph(Cipher("cipher", [brick], **secrets["passphrase"])) as graph:
+        assert graph.top.state is State.DOWN
+        brick.restart()
+        await graph.heard_from_all(60)
+        assert graph.top.state is State.UP
 
 
 @pytest.mark.parametrize("second", ["passphrase", "other passphrase"])
