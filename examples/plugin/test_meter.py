@@ -9,7 +9,7 @@ from volgraph.translators import Memory
 
 
 def test_contracts(tmp_path):
-    testing.check(lambda child: Meter("meter", [child], output=tmp_path / "totals"))
+    testing.check_conformance(lambda child: Meter("meter", [child], output=tmp_path / "totals"))
 
 
 def test_reports_every_minute(tmp_path):

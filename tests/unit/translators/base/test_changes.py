@@ -147,4 +147,4 @@ async def test_the_quota_counts_existing_files_and_frees_what_is_removed():
 
 
 def test_the_quota_keeps_every_contract():
-    testing.check(lambda child: Quota("quota", [child], limit=1 << 70))
+    testing.check_conformance(lambda child: Quota("quota", [child], limit=1 << 70))

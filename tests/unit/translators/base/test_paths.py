@@ -116,4 +116,4 @@ async def test_a_stat_sends_no_lookup(tmp_path, monkeypatch):
 
 
 def test_it_keeps_every_contract():
-    testing.check(lambda child: Recorder("top", [child]))
+    testing.check_conformance(lambda child: Recorder("top", [child]))

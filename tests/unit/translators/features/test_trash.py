@@ -1,7 +1,10 @@
 """features/trash, with the methods of `Volume` that list, restore and empty it."""
 
+import ast
 import errno
 import os
+import re
+from pathlib import Path
 
 import anyio
 import attrs
@@ -9,6 +12,7 @@ import pytest
 
 import volgraph
 from tests.support.mirrors import memory_mirror
+from tests.support.paths import ROOT
 from tests.support.trash import LOSSES, kept, replace
 from volgraph import Graph, Seams, SpecError, Translator, link, parse, testing
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
@@ -486,3 +490,31 @@ async def test_it_works_in_a_server():
         await vol.restore_trash("/", as_of=0)
 
         assert await tree(vol) == {f"/d/{name}": b"old" for name in LOSSES}
+
+
+# --- the testing kit --------------------------------------------------------------------------------------------------
+
+
+def trash_over(child):
+    return Trash("trash", [child])
+
+
+def test_it_keeps_every_contract_but_two():
+    assert len(Trash.changed_contracts) == 2
+    testing.check_conformance(trash_over)
+
+
+def test_it_is_safe_above_a_mirror():
+    testing.check_in_mirror(trash_over, positions=["above"])
+
+
+def test_it_imports_only_names_that_the_reference_documents():
+    pages = [*(ROOT / "docs/reference/api").iterdir(), ROOT / "docs/reference/options.md"]
+    documented = set(re.findall(r"^::: \S+\.(\w+)$|`(\w+)[`(]", "\n".join(map(Path.read_text, pages)), re.MULTILINE))
+    nodes = ast.walk(ast.parse((ROOT / "translators/features/trash.py").read_text()))
+    imports = [node for node in nodes if isinstance(node, ast.ImportFrom) and (node.level or "volgraph" in node.module)]
+
+    assert {name.name for node in imports for name in node.names} - {"".join(each) for each in documented} == set()
+    assert {node.module.removeprefix("volgraph.") for node in imports} == {
+        "graph", "graph.admin", "graph.options", "graph.walk", "translators.base"
+    }  # fmt: skip
