@@ -18,7 +18,7 @@ import secrets
 import signal
 import socket
 import struct
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from typing import Any
 
@@ -152,7 +152,8 @@ class Reloader:
                     findings = judge(await self._status(), words).findings  # every start briefly looks for heals
                     outcome["lines"] = list(lines(*(each for each in findings if each.code != Code.HEALING)))
             return outcome
-        if (problem := await self._edit(name)) is None:
+        is_other_volume = request["options"] not in ([], list(graph.options.spec_options))
+        if is_other_volume or (problem := await self._edit(name)) is None:
             return None
         tree = await self._status()
         return judge(with_problems(tree, (*tree.problems, problem)), words).as_json()
@@ -216,7 +217,7 @@ class Runner:
     """The spec or mount point by which it was found."""
     is_mount: bool
 
-    async def ask(self, request: str) -> Any:
+    async def ask(self, request: str, options: Sequence[str] = ()) -> Any:
         """Send a request and return the reply. Raise EACCES, EPROTO or a connection error.
 
         Root may reload any user's process, but takes a spec or a status only from its own.
@@ -231,7 +232,7 @@ class Runner:
                 raise refusal(
                     errno.EACCES, f"another user runs pid {self.pid}", Remedy("run this command as that user")
                 )
-            message = {"request": request, "name": self.name, "is_mount": self.is_mount}
+            message = {"request": request, "name": self.name, "is_mount": self.is_mount, "options": options}
             writer.write(json.dumps(message).encode() + b"\n")
             try:
                 return json.loads(await reader.readline())
@@ -266,10 +267,13 @@ async def running_spec(directory: str) -> Spec | None:
     return None
 
 
-async def health_if_edited(name: str) -> Health | None:
-    """Return the health as seen by a process whose spec file has been edited, with that fact. None if there is none."""
+async def health_if_edited(name: str, options: Sequence[str] = ()) -> Health | None:
+    """Return the health as seen by a process whose spec file has been edited, with that fact. None if there is none.
+
+    `options`, such as `--set`, select among processes that use one file for different volumes.
+    """
     for runner in runners_of(name):
         with suppress(OSError), anyio.move_on_after(QUERY_SECONDS):
-            if (reply := await runner.ask("health")) is not None:
+            if (reply := await runner.ask("health", options)) is not None:
                 return Health.from_json(reply)
     return None

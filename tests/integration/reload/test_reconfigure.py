@@ -1,0 +1,467 @@
+"""`Volume.reconfigure` on real disks, within one process."""
+
+import errno
+import fcntl
+import os
+from pathlib import Path
+
+import anyio
+import attrs
+import pytest
+
+import volgraph
+from tests.support.commands import command_process
+from tests.support.sharing.scene import SPEC, write_mirror_spec
+from tests.support.waiting import until
+from volgraph import reloading
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Acknowledged, Call, Fd, ReadyReply, Translator, Written, fail
+from volgraph.graph.features import features_of
+from volgraph.translators import Memory
+from volgraph.translators.base import exchange
+
+pytestmark = pytest.mark.anyio
+
+OPTION = SPEC.replace("subvolumes", "option read-subvolume b\n subvolumes")
+NOWHERE = SPEC.replace("directory ", "directory missing/")
+
+
+def on_top(kind):
+    return f"{SPEC}volume top\n type {kind}\n subvolumes mirror\nend-volume\n"
+
+
+def saved(text):
+    """Return the name of a file with this spec, so that its relative paths have a base."""
+    Path("saved.vol").write_text(text)
+    return "saved.vol"
+
+
+@pytest.fixture
+def spec(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return write_mirror_spec(tmp_path)
+
+
+async def errno_of(work):
+    with pytest.raises(OSError) as caught:
+        await work
+    return caught.value.errno
+
+
+async def take(file, **how):
+    await file.lock(**how).__aenter__()
+
+
+@pytest.mark.both_loops
+async def test_writers_continue_through_accepted_and_refused_specs(spec, tmp_path):
+    count, done = 0, False
+
+    async def write():
+        nonlocal count
+        while not done:
+            await log.write(b"%d\n" % count)
+            await vol.write_bytes(f"/{count}", b"small")
+            count += 1
+            await anyio.sleep(0.001)
+
+    async with volgraph.open(spec, reloadable=True) as vol, vol.open("/log", "a") as log:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(write)
+            for text in (OPTION, on_top("features/locks"), SPEC, OPTION):
+                await until(lambda before=count: count > before)
+                await vol.reconfigure(text)
+                assert await errno_of(vol.reconfigure(NOWHERE)) == errno.ENOTCONN
+            done = True
+        assert vol.graph.top.read_subvolume == "b"
+        assert (await vol.pending()).clean
+    for brick in "ab":
+        assert (tmp_path / brick / "log").read_bytes() == b"".join(b"%d\n" % each for each in range(count))
+        assert {(tmp_path / brick / str(each)).read_bytes() for each in range(count)} == {b"small"}
+
+
+async def test_the_graph_looks_the_same_and_keeps_its_fast_paths(spec):
+    seen = []
+    for reloadable in (False, True):
+        async with volgraph.open(spec, reloadable=reloadable) as vol:
+            if reloadable:
+                await vol.reconfigure(OPTION)
+            nodes = [(node.name, [parent.name for parent in node.parents]) for node in vol.graph.nodes]
+            seen.append((nodes, vol.status().name, features_of(vol.graph.front)._replace(resolve=None)))
+    assert seen[0] == seen[1]
+    async with volgraph.open(spec, top="a", reloadable=True) as vol:
+        assert type(vol.graph.front.stat(Call(), ROOT_LOC)) is ReadyReply
+
+
+async def test_a_lock_is_kept_and_its_waiter_keeps_waiting(spec):
+    order = []
+
+    async def wait():
+        async with waiter.lock():
+            order.append("granted")
+
+    async with (
+        volgraph.open(spec, reloadable=True) as vol,
+        vol.open("/db", "w") as holder,
+        vol.open("/db", "w") as waiter,
+        anyio.create_task_group() as tasks,
+    ):
+        async with holder.lock():
+            tasks.start_soon(wait)
+            await anyio.wait_all_tasks_blocked()
+            await vol.reconfigure(OPTION)
+            async with vol.open("/db", "w") as third:
+                assert await errno_of(take(third, wait=False)) == errno.EAGAIN
+            order.append("released")
+        await until(lambda: len(order) == 2)
+    assert order == ["released", "granted"]
+
+
+async def test_a_released_lock_is_not_taken_again(spec):
+    async with volgraph.open(spec, reloadable=True) as vol, vol.open("/db", "w") as one, vol.open("/db", "w") as two:
+        async with one.lock():
+            pass
+        await vol.reconfigure(OPTION)
+        await take(two, wait=False)
+
+
+async def test_a_file_that_was_made_read_only_stays_writable_and_is_not_truncated(spec):
+    async with volgraph.open(spec, reloadable=True) as vol:
+        async with vol.open("/file", "w", 0o444) as file:
+            await file.write(b"one ")
+            await vol.rename("/file", "/moved")
+            await vol.reconfigure(OPTION)
+            await file.write(b"two")
+        assert await vol.read_bytes("/moved") == b"one two"
+
+
+async def test_an_unlinked_file_is_stale(spec):
+    async with volgraph.open(spec, reloadable=True) as vol:
+        file = await vol.open("/gone", "w")
+        await vol.unlink("/gone")
+        await vol.reconfigure(OPTION)
+        assert await errno_of(file.write(b"x")) == errno.ESTALE
+        assert await errno_of(file.close()) == errno.ESTALE
+
+
+async def test_a_listing_ends_but_its_directory_stays_open(spec):
+    async with volgraph.open(spec, reloadable=True) as vol:
+        await vol.write_bytes("/file", b"")
+        front, fd = vol.graph.front, Fd(ROOT_GFID, is_dir=True)
+        await front.opendir(Call(), ROOT_LOC, fd)
+        offset = (await front.readdir(Call(), fd, 4096, 0)).entries[-1].offset
+        await vol.reconfigure(OPTION)
+        with pytest.raises(OSError, match="listing"):
+            await front.readdir(Call(), fd, 4096, offset)
+        await front.fsyncdir(Call(), fd)
+        assert b"file" in [each.name for each in (await front.readdir(Call(), fd, 4096, 0)).entries]
+        front.release(fd)
+
+
+async def test_memory_and_volumes_that_are_not_reloadable_refuse(spec):
+    memory = "volume m\n type storage/memory\nend-volume\n"
+    async with volgraph.open(memory, reloadable=True) as vol:
+        await vol.write_bytes("/file", b"kept")
+        assert await errno_of(vol.reconfigure(memory.replace(" m\n", " n\n"))) == errno.EOPNOTSUPP
+        assert await vol.read_bytes("/file") == b"kept"
+    async with volgraph.open(spec) as vol:
+        assert await errno_of(vol.reconfigure(OPTION)) == errno.EOPNOTSUPP
+    with pytest.raises(TypeError):
+        await volgraph.connect(Memory("m"), reloadable=True)
+
+
+async def test_an_invalid_or_unchanged_spec_stops_nothing(spec):
+    async with volgraph.open(spec, reloadable=True) as vol:
+        top = vol.graph.top
+        with pytest.raises(volgraph.SpecError):
+            await vol.reconfigure(SPEC.replace("afr", "arf"))
+        assert await errno_of(vol.reconfigure(SPEC.replace("directory b", "directory a"))) == errno.EINVAL
+        await vol.reconfigure()
+        assert vol.graph.top is top
+
+
+async def test_a_spec_of_other_directories_is_refused_while_a_file_is_open(spec, tmp_path):
+    for name in "ab":
+        (tmp_path / "missing" / name).mkdir(parents=True)
+    async with volgraph.open(spec, reloadable=True) as vol, vol.open("/file", "w") as file:
+        assert await errno_of(vol.reconfigure(NOWHERE)) == errno.ESTALE
+        await file.write(b"still here")
+    assert (tmp_path / "a/file").read_bytes() == b"still here"
+
+
+async def test_files_open_again_when_a_volume_that_was_down_comes_back(spec, tmp_path):
+    async with volgraph.open(spec, reloadable=True) as vol:
+        await vol.write_bytes("/file", b"data")
+        async with vol.open("/file") as file:
+            for name in "ab":
+                (tmp_path / name).rename(tmp_path / f"{name}-away")
+            assert await errno_of(vol.reconfigure(OPTION)) == errno.ENOTCONN
+            assert await errno_of(file.read()) == errno.ENOTCONN
+            for name in "ab":
+                (tmp_path / f"{name}-away").rename(tmp_path / name)
+            await vol._caller.check_for_disks()
+            assert await vol.graph.up(60)
+            assert await file.read() == b"data"
+
+
+async def test_a_replica_that_is_known_to_be_stale_does_not_serve_alone(spec, tmp_path):
+    async with volgraph.open(spec, reloadable=True) as vol:
+        await vol.write_bytes("/file", b"old")
+        await vol.admin.eject("b")
+        await vol.write_bytes("/file", b"new")
+        assert await errno_of(vol.reconfigure(SPEC.replace("directory a", "directory typo"))) == errno.ENOTCONN
+        assert await vol.read_bytes("/file") == b"new"
+
+
+@attrs.define(eq=False)
+class Buffer(Translator):
+    """Acknowledges writes, and sends them only on flush. It drops them on release."""
+
+    is_full: bool = attrs.field(init=False, default=False)
+    ticks: int = attrs.field(init=False, default=0)
+
+    async def start(self):
+        self.tasks.start_daemon(self._tick())
+
+    async def _tick(self):
+        while True:
+            self.ticks += 1
+            await anyio.sleep(0.001)
+
+    async def writev(self, call, fd, data, offset, flags=0):
+        fd.slots.setdefault(self, []).append((bytes(data), offset))
+        return Written(len(data))
+
+    async def flush(self, call, fd):
+        if self.is_full:
+            raise fail(errno.ENOSPC)
+        for data, offset in fd.slots.pop(self, ()):
+            await self.child.writev(call, fd, data, offset)
+        await self.child.flush(call, fd)
+        return Acknowledged()
+
+
+async def test_buffered_writes_are_flushed_and_background_tasks_end(spec):
+    async with volgraph.open(saved(on_top("test/buffer")), types={"test/buffer": Buffer}, reloadable=True) as vol:
+        old = vol.graph.top
+        async with vol.open("/file", "w") as file:
+            await file.write(b"acknowledged")
+            await vol.reconfigure(on_top("test/buffer").replace("volume top", "volume other"))
+            ticks = old.ticks
+            await until(lambda: vol.graph.top.ticks > 20)
+            assert old.ticks == ticks
+        assert await vol.read_bytes("/file") == b"acknowledged"
+
+
+async def test_a_failed_flush_refuses_the_reload_and_reaches_the_application(spec):
+    async with volgraph.open(saved(on_top("test/buffer")), types={"test/buffer": Buffer}, reloadable=True) as vol:
+        async with vol.open("/file", "w") as file:
+            await file.write(b"acknowledged")
+            vol.graph.top.is_full = True
+            assert await errno_of(vol.reconfigure(SPEC)) == errno.ENOSPC
+            vol.graph.top.is_full = False
+            assert await errno_of(file.flush()) == errno.ENOSPC
+        assert await vol.read_bytes("/file") == b"acknowledged"
+
+
+async def keygen(name):
+    await anyio.to_thread.run_sync(command_process, "keygen", name)
+
+
+def layer(kind, *options):
+    lines = "".join(f" option {each}\n" for each in options)
+    return on_top(kind).replace(" subvolumes mirror", f"{lines} subvolumes mirror")
+
+
+POOL = "volume c\n type storage/posix\n option directory c\nend-volume\n" + SPEC.replace(
+    "cluster/afr", "cluster/unify\n option namespace c"
+)
+STACKS = {
+    "write-behind": layer("performance/write-behind", "active on"),
+    "cipher": layer("features/cipher", "key-file key"),
+    "trash": layer("features/trash"),
+    "shard": layer("features/shard"),
+    "unify": POOL,
+}
+
+
+@pytest.mark.parametrize("stack", STACKS)
+async def test_a_file_stays_open_through_a_translator_with_state(stack, spec, tmp_path):
+    (tmp_path / "c").mkdir()
+    if stack == "cipher":
+        await keygen("key")
+    async with volgraph.open(saved(STACKS[stack]), reloadable=True) as vol:
+        async with vol.open("/file", "w+") as file, file.lock():
+            await file.write(b"one ")
+            await vol.reconfigure(STACKS[stack].replace("directory a", "directory a\n option reserve 0"))
+            await file.write(b"two")
+            assert await file.pread(100, 0) == b"one two"
+        assert await vol.read_bytes("/file") == b"one two"
+
+
+async def test_a_wrong_key_is_refused(spec):
+    await keygen("key")
+    await keygen("other")
+    async with volgraph.open(saved(STACKS["cipher"]), reloadable=True) as vol:
+        await vol.write_bytes("/file", b"secret")
+        assert await errno_of(vol.reconfigure(STACKS["cipher"].replace("file key", "file other")))
+        assert await vol.read_bytes("/file") == b"secret"
+
+
+async def test_a_trash_that_is_added_keeps_what_is_deleted_from_then_on(spec):
+    async with volgraph.open(spec, reloadable=True) as vol:
+        await vol.makedirs("/d")
+        await vol.write_bytes("/d/file", b"data")
+        await vol.reconfigure(STACKS["trash"])
+        await vol.unlink("/d/file")
+        await vol.restore_trash("/d/file")
+        assert await vol.read_bytes("/d/file") == b"data"
+
+
+@attrs.define(eq=False)
+class Hook(Translator):
+    """Lets a test act while the new nodes start."""
+
+    async def start(self):
+        await type(self).on_start()
+
+    async def writev(self, call, fd, data, offset, flags=0):
+        return await self.child.writev(call, fd, bytes(data).upper(), offset, flags)
+
+
+async def test_a_held_call_does_not_bypass_a_new_translator(spec, monkeypatch):
+    async def on_start():
+        tasks.start_soon(vol.write_bytes, "/small", b"text")
+        await anyio.wait_all_tasks_blocked()
+
+    monkeypatch.setattr(Hook, "on_start", on_start, raising=False)
+    async with volgraph.open(spec, types={"test/hook": Hook}, reloadable=True) as vol:
+        async with anyio.create_task_group() as tasks:
+            await vol.reconfigure(on_top("test/hook"))
+        assert await vol.read_bytes("/small") == b"TEXT"
+
+
+async def test_the_bricks_stay_locked_and_a_plugin_that_fails_to_start_is_refused(spec, tmp_path, monkeypatch):
+    def is_locked():
+        with (tmp_path / "a/.glusterfs/volgraph.owner").open() as owner:
+            try:
+                fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+        return False
+
+    async def on_start():
+        raise ValueError("a bug")
+
+    async def watch():
+        while True:
+            seen.add(is_locked())
+            await anyio.lowlevel.checkpoint()
+
+    seen = set()
+    monkeypatch.setattr(Hook, "on_start", on_start, raising=False)
+    async with volgraph.open(spec, types={"test/hook": Hook}, reloadable=True) as vol:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(watch)
+            with pytest.raises(ValueError, match="a bug"):
+                await vol.reconfigure(on_top("test/hook"))
+            tasks.cancel_scope.cancel()
+        await vol.write_bytes("/file", b"works")
+    assert seen == {True}
+    assert not is_locked()
+
+
+async def test_a_running_command_or_a_stuck_call_refuses_the_reload(spec, monkeypatch):
+    monkeypatch.setattr(reloading, "COMMANDS_SECONDS", 0.01)
+    monkeypatch.setattr(exchange, "DRAIN_SECONDS", 0.01)
+    async with volgraph.open(spec, reloadable=True) as vol:
+        async with vol.graph.stable():
+            assert await errno_of(vol.reconfigure(OPTION)) == errno.EBUSY
+        stuck = vol.graph.front.statfs(Call(), ROOT_LOC)
+        assert await errno_of(vol.reconfigure(OPTION)) == errno.EBUSY
+        await stuck
+        await vol.reconfigure(OPTION)
+
+
+async def test_a_reload_finishes_although_its_caller_is_cancelled_and_the_volume_closes(spec):
+    async with volgraph.open(spec, reloadable=True) as vol, anyio.create_task_group() as tasks:
+        tasks.start_soon(vol.reconfigure, OPTION)
+        while vol.graph.reloading is None:
+            await anyio.lowlevel.checkpoint()
+        tasks.cancel_scope.cancel()
+    assert vol.graph.top.read_subvolume == "b"
+    async with volgraph.open(spec) as again:
+        assert (await again.pending()).clean
+
+
+async def test_reloads_leak_no_descriptors(spec):
+    async with volgraph.open(spec, reloadable=True) as vol, vol.open("/file", "w"):
+        counts = []
+        for text in (OPTION, SPEC) * 3:
+            await vol.reconfigure(text)
+            counts.append(len(os.listdir("/proc/self/fd")))
+    assert counts[-1] <= counts[1] + 2
+
+
+# --- servers ----------------------------------------------------------------------------------------------------------
+
+SERVER = """
+volume server
+  type protocol/server
+  option listen-port 0
+  option auth.addr.{export}.allow 127.0.0.1
+  subvolumes {export}
+end-volume
+"""
+CLIENT = """
+volume far
+  type protocol/client
+  option remote-host 127.0.0.1
+  option remote-port {port}
+  option remote-subvolume {export}
+  option reconnect-interval 0.05
+end-volume
+"""
+
+
+async def test_a_client_of_a_served_mirror_keeps_its_connection_file_and_lock(spec):
+    served = SERVER.format(export="mirror")
+    async with volgraph.open(saved(SPEC + served), reloadable=True) as server:
+        client = CLIENT.format(port=server.graph.top.port, export="mirror")
+        async with volgraph.open(client) as vol, vol.open("/file", "w") as file, file.lock():
+            await file.write(b"one ")
+            assert await errno_of(server.reconfigure(NOWHERE + served)) == errno.ENOTCONN
+            await server.reconfigure(OPTION + served)
+            await file.write(b"two")
+            assert server.graph.top.accepted == 1
+            assert (await vol.probe()).behind.name == "mirror"
+            async with volgraph.open(client) as other, other.open("/file", "r+") as same:
+                assert await same.read() == b"one two"
+                assert await errno_of(take(same, wait=False)) == errno.EAGAIN
+
+
+async def test_a_servers_own_options_change_without_a_restart(spec):
+    served = SPEC + SERVER.format(export="mirror")
+    async with volgraph.open(saved(served), reloadable=True) as server:
+        node, mirror = server.graph.top, server.graph.node("mirror")
+        async with volgraph.open(CLIENT.format(port=node.port, export="mirror")):
+            for refused in (served.replace("port 0", "port 1"), SPEC):
+                assert await errno_of(server.reconfigure(refused)) == errno.EINVAL
+            await server.reconfigure(served.replace("127.0.0.1", "127.0.0.1,127.0.0.2"))
+            assert (node.clients, node.accepted) == (1, 1)
+            await server.reconfigure(served.replace("127.0.0.1", "127.0.0.2"))
+            assert node.clients == 0
+        assert server.graph.node("mirror") is mirror
+
+
+async def test_a_mirror_notices_that_a_server_has_switched_to_another_disk(spec, tmp_path):
+    (tmp_path / "blank").mkdir()
+    brick = "volume b\n type storage/posix\n option directory b\nend-volume\n" + SERVER.format(export="b")
+    async with volgraph.open(saved(brick), reloadable=True) as server:
+        far = CLIENT.format(port=server.graph.top.port, export="b")
+        near = "volume a\n type storage/posix\n option directory a\nend-volume\n"
+        async with volgraph.open(
+            saved(f"{near}{far}volume m\n type cluster/afr\n subvolumes a far\nend-volume\n")
+        ) as vol:
+            await vol.write_bytes("/file", b"data")
+            await server.reconfigure(brick.replace("directory b", "directory blank"))
+            await until(lambda: vol.status().children[1].is_quarantined)
+            assert await vol.read_bytes("/file") == b"data"

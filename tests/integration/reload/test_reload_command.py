@@ -1,0 +1,161 @@
+"""`volgraph reload` and SIGHUP, with keepers, servers and the processes that are attached to them."""
+
+import errno
+import fcntl
+import json
+import os
+import signal
+import socket
+import termios
+
+import pytest
+
+import volgraph
+from tests.support.docs import code_blocks
+from tests.support.reloading import RECIPES, Writer, edit, follow_recipe, service, write_photos_spec
+from tests.support.sharing.scene import STRANGER, program
+from tests.support.waiting import HANG_SECONDS, wait_until
+from volgraph.command import main
+from volgraph.daemon.reloads import runners_of
+
+OPTION = ("  subvolumes a b", "  option read-subvolume b\n  subvolumes a b")
+
+
+@pytest.fixture
+def spec(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return write_photos_spec(tmp_path)
+
+
+def findings(capfd, name):
+    capfd.readouterr()
+    assert main(["status", "--format", "json", str(name)]) == 0
+    return [each["code"] for each in json.loads(capfd.readouterr().out)["findings"] if each["code"] != "healing"]
+
+
+@pytest.mark.parametrize("title", RECIPES)
+def test_recipe_under_a_writer_that_is_attached_to_a_keeper(title, spec, tmp_path, capfd):
+    with service("keep", "photos.vol", cwd=tmp_path), volgraph.open_sync(spec) as vol:
+        with vol.open("/log", "a") as log, log.lock(), Writer(log.write) as writer:
+            follow_recipe(title, tmp_path, writer, capfd)
+            with vol.open("/log", "a") as other, pytest.raises(BlockingIOError), other.lock(wait=False):
+                pass
+        assert findings(capfd, spec) == []
+    for disk in RECIPES[title]:
+        assert (tmp_path / disk / "photos/log").read_bytes() == writer.data
+
+
+def test_the_python_example(spec, tmp_path):
+    (example,) = (text for language, text in code_blocks("docs/guide/reload.md") if language == "python")
+    exec(example, {})
+    assert (tmp_path / "b/photos/log").read_bytes() == b"before\nafter\n"
+
+
+def test_a_refused_spec_leaves_the_old_one_running(spec, tmp_path, capfd):
+    good = spec.read_text()
+    assert main(["reload", "photos.vol"]) == 1  # nothing runs it
+    with service("keep", "photos.vol", cwd=tmp_path), volgraph.open_sync(spec) as vol:
+        with vol.open("/log", "a") as log, Writer(log.write) as writer:
+            for bad in ("volume", good.replace("/photos", "/typo")):
+                spec.write_text(bad)
+                assert main(["reload", "photos.vol"]) == 1
+                assert findings(capfd, spec) == ["spec-edited"]
+                writer.advance()
+        spec.write_text(good + "# a comment\n")
+        assert findings(capfd, spec) == []
+    assert (tmp_path / "b/photos/log").read_bytes() == writer.data
+
+
+def test_a_spec_with_parameters_behind_a_relative_symlink(spec, tmp_path, capfd):
+    (tmp_path / "etc").mkdir()
+    first = spec.read_text().replace(f"{tmp_path}/", "${disks}/")
+    (tmp_path / "one.vol").write_text(first)
+    (tmp_path / "two.vol").write_text(first.replace(*OPTION))
+    link = tmp_path / "etc/current.vol"
+    link.symlink_to("../one.vol")
+    with service("keep", "current.vol", "--set", "disks=.", cwd=link.parent):
+        assert main(["reload", "one.vol"]) == 0
+        link.unlink()
+        link.symlink_to("../two.vol")
+        assert findings(capfd, link) == ["spec-edited"]
+        assert main(["reload", "etc/current.vol"]) == 0
+        assert main(["ls", "--set", "disks=.", "two.vol"]) == 0
+        assert main(["reload", "two.vol"]) == 0
+        assert main(["reload", "one.vol"]) == 1
+
+
+def test_an_attached_process_reloads_the_owner_and_its_successor_has_the_new_spec(spec, tmp_path):
+    with service("keep", "photos.vol", cwd=tmp_path) as keeper, program(str(spec)) as bystander:
+        with volgraph.open_sync(spec, reloadable=True) as vol:
+            with pytest.raises(OSError, match="not up"):
+                vol.reconfigure(spec.read_text().replace("/photos", "/typo"))
+            spec.write_text(f"{spec.read_text()}volume top\n type features/locks\n subvolumes mirror\nend-volume\n")
+            vol.reconfigure()
+        assert bystander.tell("vol.probe().name") == "top"
+        keeper.terminate()
+        keeper.wait(HANG_SECONDS)
+        assert bystander.tell("vol.read_bytes('/hello'), vol.probe().name") == "(b'hello', 'top')"
+        successor = int(bystander.tell("vol.graph.top.client.pid"))
+    os.kill(successor, signal.SIGTERM)
+    with volgraph.open_sync(spec) as vol:
+        assert vol.read_bytes("/hello") == b"hello"
+
+
+def test_an_owner_that_is_not_reloadable_refuses(spec):
+    with program(str(spec)), volgraph.open_sync(spec, reloadable=True) as vol:
+        with pytest.raises(OSError, match="reloadable") as caught:
+            vol.reconfigure(spec.read_text().replace(*OPTION))
+        assert caught.value.errno == errno.EOPNOTSUPP
+
+
+def test_an_owner_takes_no_spec_from_another_user(spec):
+    reloadable = "import functools\nvolgraph.open_sync = functools.partial(volgraph.open_sync, reloadable=True)"
+    with program(str(spec), STRANGER + reloadable), volgraph.open_sync(spec, reloadable=True) as vol:
+        with pytest.raises(PermissionError, match="another user"):
+            vol.reconfigure(spec.read_text().replace(*OPTION))
+        assert vol.probe().is_up
+
+
+def test_a_server_reloads_on_sighup_under_a_remote_writer(spec, tmp_path):
+    server = "volume s\n type protocol/server\n option listen-port 0\n option auth.addr.mirror.allow 127.0.0.1\n"
+    spec.write_text(f"{spec.read_text()}{server} subvolumes mirror\nend-volume\n")
+    with service("serve", "photos.vol", cwd=tmp_path) as process:
+        place = f"option remote-host 127.0.0.1\n option remote-port {process.line.rpartition(':')[2]}"
+        client = f"volume far\n type protocol/client\n {place} option remote-subvolume mirror\nend-volume\n"
+        with volgraph.open_sync(client) as vol, vol.open("/log", "a") as log, Writer(log.write) as writer:
+            edit(spec, "subvolumes a b", "subvolumes a")
+            process.send_signal(signal.SIGHUP)
+            wait_until(lambda: len(vol.probe().behind.children) == 1)
+    assert process.returncode == 0
+    assert (tmp_path / "a/photos/log").read_bytes() == writer.data
+
+
+def test_sighup_stops_a_process_that_has_a_terminal(spec, tmp_path):
+    ours, theirs = os.openpty()
+    with os.fdopen(ours), os.fdopen(theirs) as terminal:
+        how = {"stdin": terminal, "preexec_fn": lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0)}
+        with service("keep", "photos.vol", cwd=tmp_path, **how) as process:
+            process.send_signal(signal.SIGHUP)
+            assert process.wait(HANG_SECONDS) == 128 + signal.SIGHUP
+    assert "SIGHUP" in process.log.read_text()
+
+
+def test_nohup_ignores_sighup(spec, tmp_path, capfd):
+    with service("keep", "photos.vol", cwd=tmp_path, before=["nohup"]) as process:
+        edit(spec, *OPTION)
+        process.send_signal(signal.SIGHUP)
+        assert findings(capfd, spec) == ["spec-edited"]
+        assert main(["reload", "photos.vol"]) == 0
+        assert findings(capfd, spec) == []
+    assert process.returncode == 0
+
+
+def test_a_malformed_request_does_not_stop_the_process(spec, tmp_path):
+    with service("keep", "photos.vol", cwd=tmp_path):
+        (runner,) = runners_of("photos.vol")
+        for request in (b"\xff\n", b"[]\n", b'{"request": "reload"}\n'):
+            with socket.socket(socket.AF_UNIX) as connection:
+                connection.connect(b"\0" + runner.address)
+                connection.sendall(request)
+                assert connection.recv(1) == b""
+        assert main(["reload", "photos.vol"]) == 0

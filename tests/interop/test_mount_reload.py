@@ -1,0 +1,59 @@
+"""Reloading a mount while an application has a file open and locked."""
+
+import fcntl
+import os
+from functools import partial
+
+import pytest
+
+from tests.support.gluster.mounts import need_fuse
+from tests.support.reloading import RECIPES, Writer, edit, follow_recipe, service, write_photos_spec
+from tests.support.waiting import wait_until
+from volgraph.command import main
+
+
+@pytest.fixture
+def spec(tmp_path, monkeypatch):
+    need_fuse()
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mount").mkdir()
+    return write_photos_spec(tmp_path)
+
+
+@pytest.mark.parametrize("title", RECIPES)
+def test_recipe_by_the_mount_point(title, spec, tmp_path, capfd):
+    with service("mount", "photos.vol", "mount", cwd=tmp_path):
+        with open("mount/log", "ab", buffering=0) as log, Writer(partial(os.write, log.fileno())) as writer:
+            fcntl.flock(log, fcntl.LOCK_EX)
+            follow_recipe(title, tmp_path, writer, capfd, "mount")
+            with open("mount/log", "ab") as other, pytest.raises(BlockingIOError):
+                fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        wait_until(lambda: main(["status", "--check", "mount"]) == 0)
+    for disk in RECIPES[title]:
+        assert (tmp_path / disk / "photos/log").read_bytes() == writer.data
+
+
+def test_a_mount_that_is_attached_to_a_keeper_reloads_it(spec, tmp_path, capfd):
+    with service("keep", "photos.vol", cwd=tmp_path), service("mount", "photos.vol", "mount", cwd=tmp_path):
+        with open("mount/log", "ab", buffering=0) as log, Writer(partial(os.write, log.fileno())) as writer:
+            follow_recipe("Add a replica", tmp_path, writer, capfd, "mount")
+        assert main(["ls", "photos.vol"]) == 0  # the keeper has this spec
+    assert (tmp_path / "c/photos/log").read_bytes() == writer.data
+
+
+def test_heal_and_eject_take_the_mount_point_although_the_spec_is_broken(spec, tmp_path):
+    with service("mount", "photos.vol", "mount", cwd=tmp_path):
+        spec.write_text("volume")
+        assert main(["eject", "mount", "b"]) == 0
+        (tmp_path / "mount/file").write_bytes(b"new")
+        assert main(["eject", "--undo", "mount", "b"]) == 0
+        assert main(["heal", "mount"]) == 0
+    assert (tmp_path / "b/photos/file").read_bytes() == b"new"
+
+
+def test_a_brick_inside_the_mount_is_refused(spec, tmp_path):
+    with service("mount", "photos.vol", "mount", cwd=tmp_path):
+        (tmp_path / "mount/brick").mkdir()
+        edit(spec, "b/photos", "mount/brick")
+        assert main(["reload", "mount"]) == 1
+        assert os.listdir("mount") == ["brick"]

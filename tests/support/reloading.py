@@ -1,0 +1,120 @@
+"""A writer that runs during reloads, long-running commands, and the recipes of the guide."""
+
+import re
+import shlex
+import subprocess
+import sys
+import threading
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.support.docs import FENCE, code_blocks
+from tests.support.paths import ROOT
+from tests.support.waiting import HANG_SECONDS, wait_until
+from volgraph.command import main
+
+PAGE = (ROOT / "docs/guide/reload.md").read_text()
+RECIPES = {
+    "Add a replica": "abc",
+    "Replace a replica": "ac",
+    "Move a replica": "ac",
+    "Remove a replica": "a",
+    "Change an option": "ab",
+}
+"""The disks in use after each recipe."""
+COMMAND = re.compile(r"^\$ (.*?)\n(.*?)(?=^\$ |\Z)", re.MULTILINE | re.DOTALL)
+
+
+def edit(spec: Path, old: str, new: str) -> None:
+    assert old in spec.read_text()
+    spec.write_text(spec.read_text().replace(old, new))
+
+
+class Writer:
+    """Appends numbered lines to an open file from a thread. `data` is what has been acknowledged."""
+
+    def __init__(self, write):
+        self.data, self.error = b"", None
+        self._write, self._stop = write, threading.Event()
+        self._thread = threading.Thread(target=self._run, daemon=True)
+
+    def _run(self):
+        try:
+            while not self._stop.wait(0.005):
+                line = b"%d\n" % len(self.data)
+                self._write(line)
+                self.data += line
+        except OSError as error:
+            self.error = error
+
+    def advance(self):
+        """Wait for another write."""
+        before = len(self.data)
+        wait_until(lambda: self.error or len(self.data) > before, "a write")
+        assert self.error is None
+
+    def __enter__(self):
+        self._thread.start()
+        self.advance()
+        return self
+
+    def __exit__(self, kind, *ignored):
+        try:
+            if kind is None:
+                self.advance()
+        finally:
+            self._stop.set()
+            self._thread.join(HANG_SECONDS)
+
+
+@contextmanager
+def service(*words, cwd, before=(), **how):
+    """Run a command without a terminal until the block ends. `process.line` is its first line of output."""
+    log = Path(cwd) / f"{words[0]}.log"
+    command = [*before, sys.executable, "-m", "volgraph", *map(str, words)]
+    how = {"stdin": subprocess.DEVNULL, "start_new_session": True, **how}
+    with (
+        log.open("ab") as errors,
+        subprocess.Popen(command, cwd=cwd, stdout=subprocess.PIPE, stderr=errors, **how) as process,
+    ):
+        try:
+            process.log, process.line = log, process.stdout.readline().decode()
+            assert process.line, log.read_text()
+            yield process
+        finally:
+            process.terminate()
+            try:
+                process.wait(HANG_SECONDS)
+            finally:
+                process.kill()
+    assert "Traceback" not in log.read_text()
+
+
+def write_photos_spec(folder: Path) -> Path:
+    (text,) = (text for _, text in code_blocks("docs/guide/operations.md") if text.startswith("# photos.vol\n"))
+    for directory in ("a/photos", "b/photos", "c"):
+        (folder / directory).mkdir(parents=True)
+    (folder / "photos.vol").write_text(text.replace("/mnt", str(folder)))
+    return folder / "photos.vol"
+
+
+def follow_recipe(title: str, folder: Path, writer: Writer, capfd, name: str = "photos.vol") -> None:
+    """Apply a recipe's edits and run its commands in `folder`, which must be the current directory."""
+
+    def run(line):
+        program, *words = shlex.split(line)
+        status = main(words) if program == "volgraph" else subprocess.run([program, *words]).returncode
+        output = re.sub(r"pid \d+", "pid 4711", "".join(capfd.readouterr()))
+        assert status == 0, f"$ {line}\n{output}"
+        return output
+
+    section = re.search(rf"^## {title}\n(.*?)^## ", PAGE, re.MULTILINE | re.DOTALL)[1].replace("/mnt", str(folder))
+    for language, block in FENCE.findall(section):
+        if language == "diff":
+            old, new = ("".join(line[1:] for line in block.splitlines(True) if line[0] != other) for other in "+-")
+            edit(folder / "photos.vol", old, new)
+        for line, shown in COMMAND.findall(re.sub(r"(?<!/)photos\.vol", name, block)):
+            while (output := run(line)).startswith("healing") and " status " in line:  # as just after a start
+                writer.advance()
+            assert output.startswith(shown.partition("...\n")[0]), f"$ {line}\n{output}"
+            writer.advance()
