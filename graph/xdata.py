@@ -21,6 +21,7 @@ These are volgraph's own, without the prefix `volgraph.`. A GlusterFS brick know
     marks-first            fsync                      any             afr               posix
     missed                 xattrop, get/removexattr   journal page    afr               brick
     missed-name            getxattr of the root       entry name      afr               brick
+    missed-partial         getxattr of the root       any             (reply only)      distribute
     nameless               link                       any             unify             posix
     settle                 lookup                     bit set         afr               afr below it
     status                 getxattr of the root       JSON            status            server
@@ -56,6 +57,9 @@ MISSED_KEY = "volgraph.missed"
 
 ONE_NAME_KEY = "volgraph.missed-name"
 """Restricts a request for a journal page to the entries for one name. Older bricks return the whole page."""
+
+PARTIAL_JOURNAL_KEY = "volgraph.missed-partial"
+"""In the reply with a journal page: the node journals the contents of files, but not directory entries."""
 
 PRE_IMAGE_KEY = "volgraph.stood"
 """Requests the objects that a fop removes, replaces or moves. The value may name those that the caller expects."""
