@@ -11,6 +11,7 @@ import errno
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
 from itertools import islice
 from typing import TypeAlias
@@ -33,7 +34,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.types import NAME_BYTES_MAX
-from volgraph.graph.xdata import DRIFT_KEY, MISSED_KEY, ONE_NAME_KEY, UNCHANGED
+from volgraph.graph.xdata import DRIFT_KEY, MISSED_KEY, ONE_NAME_KEY, PARTIAL_JOURNAL_KEY, UNCHANGED
 from volgraph.translators.common.missed_changes import (
     ALL_REPLICAS,
     LACKED,
@@ -54,6 +55,7 @@ from .changelog import CONTENTS, COUNTERS, Changelog, Journal, Kind
 from .listing import entries_of
 from .locks.held import held
 from .locks.internal import EntryLock
+from .options import loses_journal
 from .quorum import Copy, combined_error, later_than_accusers, stamp_rules_out_edit
 from .read.inspection import ABSENT, copies_of, look
 from .replica_set import ReplicaSet
@@ -219,13 +221,26 @@ async def missed_nothing_at(
     return (unchanged & named) - afr.replicas.resyncing
 
 
-async def keeps_journal(node: Translator, call: Call) -> bool:
-    """Return whether the node keeps a change journal, as volgraph bricks do. For a cluster this is best effort."""
+class Support(Enum):
+    """How much of the journal a child keeps."""
+
+    NONE = auto()
+    PARTIAL = auto()
+    FULL = auto()
+
+
+async def journal_support(node: Translator, call: Call) -> Support:
+    """Ask a node for a journal page. For a cluster, and after other errors than a refusal, this is best effort."""
     try:
-        await node.getxattr(call.with_xdata({MISSED_KEY: page_of(ROOT_GFID)}), ROOT_LOC, MISSED_KEY)
+        reply = await node.getxattr(call.with_xdata({MISSED_KEY: page_of(ROOT_GFID)}), ROOT_LOC, MISSED_KEY)
     except OSError as error:
-        return error.errno not in NO_JOURNAL
-    return True
+        return Support.NONE if error.errno in NO_JOURNAL else Support.FULL
+    return Support.PARTIAL if PARTIAL_JOURNAL_KEY in (reply.xdata or ()) or loses_journal(node) else Support.FULL
+
+
+async def keeps_journal(node: Translator, call: Call) -> bool:
+    """Return whether the node keeps any change journal, as volgraph bricks do."""
+    return await journal_support(node, call) is not Support.NONE
 
 
 async def read_journal(node: Translator, call: Call, gfid: Gfid) -> list[MissedChange]:

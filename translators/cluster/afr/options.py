@@ -9,7 +9,7 @@ from typing import ClassVar
 
 import attrs
 
-from volgraph.graph import Capability, Translator, children_first, option
+from volgraph.graph import Capability, Translator, all_capabilities, children_first, option
 from volgraph.graph import options as kinds
 from volgraph.graph._attrs import frozen
 from volgraph.graph.healing import RULE_FORMS
@@ -87,6 +87,15 @@ class ReplicaCounts:
 # --- options ----------------------------------------------------------------------------------------------------------
 
 SERVER_EACH = "give each replica its own server, or a different volume of this server"
+
+
+def loses_journal(child: Translator) -> bool:
+    """Return whether a child, or a node below it, declares that it does not keep the journal."""
+    return Capability.JOURNAL not in all_capabilities(children_first(child))[child]
+
+
+def no_journal_warning(replica: str) -> str:
+    return f"replica {replica} does not keep the journal of missed changes, so a heal may restore deleted files"
 
 
 @attrs.define(eq=False, repr=False, slots=False)  # with slots, a `cached_property` slows down all attributes
@@ -294,6 +303,7 @@ class AfrSettings(Translator):
             return ["nothing is mirrored, because it has only one replica: add a second volume to its subvolumes"]
         # All processes on a host see the same local disks, so only remote replicas can be partitioned.
         found = risks_of(self.asked_quorum) if any(node.remote for node in children_first(self)) else []
+        found += [no_journal_warning(child.name) for child in self.children if loses_journal(child)]
         for name in self.pending_names or [child.name for child in self.children]:
             if is_ambiguous_name(name):
                 found.append(f"the replica name '{name}' ends like a key of afr: choose another name for a new mirror")

@@ -55,7 +55,7 @@ from volgraph.graph import (
 from volgraph.graph import options as kinds
 from volgraph.graph.features import Features, HintedLoc
 from volgraph.graph.translator import FopTable
-from volgraph.graph.xdata import MISSED_KEY
+from volgraph.graph.xdata import MISSED_KEY, PARTIAL_JOURNAL_KEY
 from volgraph.translators.common.cluster import reply_of_all, total_space
 from volgraph.translators.storage.changelog import ENTRY_CHANGES_KEY
 
@@ -400,7 +400,10 @@ class Distribute(Translator):
         _refuse_read(name)
         if name == ENTRY_CHANGES_KEY and len(self.children) > 1:  # see `xattrop`
             raise fail(errno.ENODATA, name)
-        return _without_own(await (await self._reader(loc.gfid)).getxattr(call, Loc(loc.gfid), name))
+        reply = _without_own(await (await self._reader(loc.gfid)).getxattr(call, Loc(loc.gfid), name))
+        if name == MISSED_KEY and len(self.children) > 1:  # a mirror behind a server cannot see `loses`
+            reply.xdata = {**(reply.xdata or {}), PARTIAL_JOURNAL_KEY: 1}
+        return reply
 
     async def fgetxattr(self, call: Call, fd: Fd, name: str | None) -> Xattrs:
         _refuse_read(name)

@@ -27,6 +27,7 @@ it for them. GlusterFS bricks have no generation numbers.
 from __future__ import annotations
 
 import errno
+import logging
 import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -35,10 +36,13 @@ from typing import Protocol
 from volgraph.graph import Call, XattropKind, children_first, fail
 from volgraph.translators.common.cluster import INTERNAL_PID, synced
 
-from ..journal import keeps_journal
+from ..journal import Support, journal_support
+from ..options import no_journal_warning
 from ..replica_set import ReplicaSet
 from ..superblock import NO_ID, Identity, Superblock, extend_solo_runs, in_solo_run
 from .state import Member, Sighting
+
+log = logging.getLogger("volgraph.afr")
 
 FIRST_SECONDS = 2.0
 """The minimum delay from a change to the next generation. A shorter-lived client advances only once, at exit."""
@@ -241,9 +245,15 @@ class Generations:
                 await recording
 
     async def _supports_generations(self, child: int) -> bool:
-        """Return False for a GlusterFS brick, which would list its root as needing a heal forever."""
+        """Return False for a GlusterFS brick, which would list its root as needing a heal forever.
+
+        This is asked once, after the first change, which is also the time to warn of a child without a journal.
+        """
         if child not in self._supported:
-            self._supported[child] = await keeps_journal(self._afr.children[child], Call(pid=INTERNAL_PID))
+            support = await journal_support(self._afr.children[child], Call(pid=INTERNAL_PID))
+            self._supported[child] = support is not Support.NONE
+            if support is not Support.FULL:
+                log.warning("%s: %s", self._afr.name, no_journal_warning(self._afr.replicas.name_of(child)))
         return self._supported[child]
 
     async def _next(self, child: int, step: int, up: Collection[int]) -> int:

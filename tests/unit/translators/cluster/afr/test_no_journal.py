@@ -1,0 +1,55 @@
+"""A mirror accepts a child that does not keep the journal, and warns of it."""
+
+import pytest
+
+import volgraph
+from tests.support.kit.legs import Forgetful
+from tests.support.protocol.wired import wired
+from volgraph import Translator
+from volgraph.graph import EVERYTHING, link
+from volgraph.translators import Afr, Distribute, Memory, Unify
+from volgraph.volspec import parse
+
+pytestmark = pytest.mark.anyio
+
+
+def distribute():
+    return Distribute("spread", [Memory("x"), Memory("y")])
+
+
+@pytest.mark.parametrize(
+    ("leg", "warns"),
+    [
+        pytest.param(lambda: Forgetful("leg", [Memory("x")]), True, id="plugin"),
+        pytest.param(distribute, True, id="distribute"),
+        pytest.param(lambda: wired(distribute()), True, id="served distribute"),
+        pytest.param(lambda: wired(Memory("x")), False, id="served brick"),
+        pytest.param(lambda: Unify("pool", [Memory("x"), Memory("y")], namespace=Memory("n")), False, id="unify"),
+    ],
+)
+async def test_the_status_and_the_log_warn(leg, warns, caplog):
+    async with volgraph.open(Afr("mirror", [Memory("a"), leg()]), wait=60) as vol:
+        await vol.write_bytes("/f", b"text")
+        health = await vol.health()
+        is_served = any(node.remote for node in vol.graph.nodes)
+
+    assert health.verdict == "healthy"
+    assert [each.code for each in health.findings].count("no-journal") == warns
+    if not is_served:  # the log waits for a timer or the close, and this server closes with the graph
+        assert caplog.text.count("does not keep the journal") == warns
+
+
+def test_linking_warns_of_a_declared_loss_and_never_refuses_it():
+    class Demanding(Translator):
+        needs = EVERYTHING
+
+    volumes = [
+        *((name, "storage/memory", "") for name in "axy"),
+        ("spread", "cluster/distribute", "subvolumes x y"),
+        ("mirror", "cluster/afr", "subvolumes a spread"),
+        ("top", "features/demanding", "subvolumes mirror"),
+    ]
+    text = "".join(f"volume {name}\n type {kind}\n {below}\nend-volume\n" for name, kind, below in volumes)
+
+    (warning,) = link(parse(text), {"features/demanding": Demanding}).warnings
+    assert "replica spread does not keep the journal" in str(warning)
