@@ -78,7 +78,7 @@ class {cls}(Translator):
 '''
 
 TEST = '''\
-"""Tests: the contracts that every translator must keep, failing disks, and the size limit that this one adds."""
+"""Tests: the contracts that every translator must keep, use in a mirror, failing disks, and the size limit."""
 
 import errno
 from pathlib import Path
@@ -92,11 +92,15 @@ from {module} import {cls}
 
 
 def test_it_keeps_every_contract_of_a_translator() -> None:
-    testing.check(lambda child: {cls}("{name}", [child]))
+    testing.check_conformance(lambda child: {cls}("{name}", [child]))
+
+
+def test_it_is_safe_as_a_leg_of_a_mirror_and_above_one() -> None:
+    testing.check_in_mirror(lambda child: {cls}("{name}", [child]), examples=3)
 
 
 def test_it_keeps_what_was_acknowledged_whatever_fails() -> None:
-    testing.hunt(lambda disks: {cls}("{name}", disks), copies=1, scenes=20)
+    testing.check_consistency(lambda disks: {cls}("{name}", disks), copies=1, examples=20)
 
 
 def test_a_file_stays_below_the_size_that_is_set() -> None:
@@ -141,7 +145,7 @@ volgraph check example.vol
 | file | holds |
 |---|---|
 | `{module}.py` | the translator |
-| `test_{module}.py` | its tests: the contracts of every translator, failing disks, and the size limit |
+| `test_{module}.py` | its tests: the contracts, use in a mirror, failing disks, and the size limit |
 | `example.vol` | a volume that uses it |
 | `pyproject.toml` | the entry point that registers the type |
 """

@@ -10,7 +10,7 @@ build-backend = "setuptools.build_meta"
 [project]
 name = "{name}"
 version = "0.1"
-description = "Notes in a file that survive a loss of power"
+description = "Notes in a file that survive a power loss"
 readme = "README.md"
 requires-python = ">=3.11"
 
@@ -64,7 +64,7 @@ TEST = '''\
 from collections.abc import Iterator
 from pathlib import Path
 
-from volgraph.testing import survives
+from volgraph.testing import check_crash_safety
 
 from {module} import Notes
 
@@ -86,13 +86,13 @@ def check(folder: Path, promised: list[str]) -> None:
 
 
 def test_notes_survive() -> None:
-    survives(work, check)
+    check_crash_safety(work, check)
 '''
 
 README = """\
 # {name}
 
-Notes in a file that survive a loss of power.
+Notes in a file that survive a power loss.
 
 ```sh
 pip install -e '.[test]'

@@ -38,8 +38,11 @@ if TYPE_CHECKING:
     from .model.steps import Step
 
 Fated = FaultInjector
+"""Another name for `FaultInjector`."""
 Hunted = ConsistencyStats
+"""Another name for `ConsistencyStats`."""
 Survived = CrashStats
+"""Another name for `CrashStats`."""
 
 # --- check and like_a_directory raise AssertionError ------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.paths import ROOT
 from volgraph.command import main
-from volgraph.testing import Broken
+from volgraph.testing import CheckFailed
 
 
 def run(*arguments: str, site: Path, folder: Path) -> subprocess.CompletedProcess[str]:
@@ -48,7 +48,7 @@ def test_a_new_program_survives_a_loss_of_power_until_an_fsync_is_taken_out(
     module.write_text(module.read_text().replace("os.fsync(folder)", "pass"))
 
     runpy.run_path("my-notes/test_my_notes.py")["test_notes_survive"]()
-    with pytest.raises(Broken, match="to keep call 4: fsync the folder after it"):
+    with pytest.raises(CheckFailed, match="to keep call 4: fsync the folder after it"):
         runpy.run_path("my-lost-notes/test_my_lost_notes.py")["test_notes_survive"]()
 
 

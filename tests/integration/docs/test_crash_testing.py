@@ -17,4 +17,4 @@ def test_the_corrected_example_passes():
     names = {"__name__": "test_notes"}
     exec(PROGRAM + CORRECTION, names)
 
-    assert names["survives"](names["work"], names["check"]).losses > 0
+    assert names["check_crash_safety"](names["work"], names["check"]).losses > 0

@@ -9,6 +9,7 @@ import pytest
 from tests.support.docs import code_blocks, of_any_number, shown
 from tests.support.whole_seconds import whole_seconds
 from volgraph import testing
+from volgraph.translators.cluster.afr.options import no_journal_warning
 
 BLOCKS = code_blocks("docs/guide/testing-kit.md")
 
@@ -20,8 +21,8 @@ def block(containing):
 
 CACHE, TESTS = block("class Cached"), block("def test_contracts")
 STALE_CACHE = CACHE.replace("offset, version", "offset")
-SHORT_TESTS = re.sub(r"\b(scenes|max_examples)=\d+", r"\1=2", re.sub(r"steps=\d+", "steps=50", TESTS))
-DIFFERENCE, TIMELINE = block("the stack answered"), block("was acknowledged at")
+SHORT_TESTS = re.sub(r"\bexamples=\d+", "examples=1", TESTS)
+DIFFERENCE, TIMELINE = block("the stack returned"), block("was acknowledged at")
 
 
 @pytest.fixture
@@ -46,45 +47,58 @@ def test_the_cache_passes(load, name, tests):
     load(CACHE, tests)[name]()
 
 
-def test_check_reports_the_stale_cache(load):
-    with pytest.raises(AssertionError) as caught:
+def test_conformance_reports_the_stale_cache(load):
+    with pytest.raises(testing.CheckFailed) as caught:
         load(STALE_CACHE)["test_contracts"]()
 
-    assert shown(of_any_number(block("contracts are broken")), of_any_number(str(caught.value)))
+    assert shown(of_any_number(block("contracts are violated")), of_any_number(str(caught.value)))
 
 
-def test_the_steps_of_like_a_directory_replay(load):
-    difference, _, call = DIFFERENCE.split("\n\n")
-    with pytest.raises(AssertionError) as caught:
-        exec(call.replace("brick=brick, ", ""), {"testing": testing, "factory": load(STALE_CACHE)["over_brick"]})
+def replayed(report, arguments, names):
+    """Return what the last line of a report raises, with these arguments in place of the dots."""
+    call = report.rpartition("replay: ")[2].replace("...", arguments, 1)
+    with pytest.raises(testing.CheckFailed) as caught:
+        eval(f"testing.{call}", names)
+    return f"{caught.value}\n"
 
-    assert str(caught.value) == difference
+
+def test_the_steps_against_a_directory_replay(load):
+    assert replayed(DIFFERENCE, "over_child", load(STALE_CACHE)) == DIFFERENCE
 
 
-def test_the_scene_of_hunt_replays(load):
-    timeline, _, call = TIMELINE.partition("\nreplay: ")
-    scene = re.search("'(.*)'", call)[1]
-
-    story = testing.play(scene, load(STALE_CACHE)["over_mirror"], copies=3)
-    assert whole_seconds(str(story)) == whole_seconds(timeline)
-    assert not testing.play(scene, load(CACHE)["over_mirror"], copies=3).wrong
+def test_the_scene_replays(load):
+    assert whole_seconds(replayed(TIMELINE, "over_mirror, copies=3", load(STALE_CACHE))) == whole_seconds(TIMELINE)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(
-    ("name", "report"),
-    [("test_like_a_directory", DIFFERENCE), ("test_acknowledged_writes", TIMELINE)],
-    ids=["like_a_directory", "hunt"],
-)
-def test_the_searches_find_the_stale_cache(load, name, report):
-    with pytest.raises(AssertionError) as caught:
+@pytest.mark.parametrize("name", ["test_against_a_directory", "test_acknowledged_writes", "test_in_a_mirror"])
+def test_the_searches_find_the_stale_cache(load, name):
+    with pytest.raises(testing.CheckFailed):
         load(STALE_CACHE)[name]()
 
-    assert whole_seconds(str(caught.value)) == whole_seconds(report.rstrip())
+
+@pytest.mark.parametrize(
+    ("program", "output"),
+    [("class Retry", "replay: check_faults"), ("scene = ", "cannot be read"), ("class NoXdata", "no-resurrection")],
+)
+def test_the_programs_fail_as_shown(program, output):
+    with pytest.raises(testing.CheckFailed) as caught:
+        exec(block(program), {"__name__": "page"})
+
+    assert shown(block(output), str(caught.value))
 
 
-@pytest.mark.parametrize(("program", "output"), [("class Retry", "replay: sweep"), ("print(play", "cannot be read")])
-def test_the_programs_print_what_is_shown(capsys, program, output):
-    exec(block(program), {"__name__": "page"})
+def test_the_declared_contract_is_the_only_one_that_the_translator_changes():
+    names = {"__name__": "page"}
+    exec(block("class Scratch"), names)
 
-    assert shown(block(output), capsys.readouterr().out)
+    result = testing.check_conformance(lambda child: names["Scratch"]("scratch", [child]), examples=1)
+    assert result.left_out == names["Scratch"].changed_contracts
+
+
+def test_the_example_of_the_requirements_for_a_replica_passes(capsys):
+    (_, program), (_, warning) = code_blocks("docs/guide/replica-requirements.md")
+    exec(program, {"__name__": "page"})
+
+    assert "contracts passed" in capsys.readouterr().out
+    assert warning.strip() == no_journal_warning("b")

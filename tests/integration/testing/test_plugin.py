@@ -144,7 +144,7 @@ def test_the_second_search_of_a_test_is_played_again_alone(tmp_path):
     (tmp_path / "test_it.py").write_text(TWO_SEARCHES)
 
     said = pytest_says(tmp_path)
-    story, _, command = said.partition("to see it again:\n")
+    story, _, command = said.partition("to replay it, run:\n")
     _, test, replay = shlex.split(command.splitlines()[0])
 
     assert replay.startswith("--volgraph-replay=search 2: power ")
@@ -158,7 +158,7 @@ def test_what_play_and_sweep_have_found_is_told_below_a_failed_assert(tmp_path):
 
     assert "seconds  one         two         last" in scene
     assert "\n    replay: sweep(..., given=[" in report
-    assert "volgraph has found" not in another.partition("short test summary")[0]
+    assert "volgraph report" not in another.partition("short test summary")[0]
 
 
 def test_a_search_of_nothing_is_refused_and_a_short_one_says_so(tmp_path):
@@ -167,7 +167,7 @@ def test_a_search_of_nothing_is_refused_and_a_short_one_says_so(tmp_path):
     short = pytest_says(tmp_path, "--volgraph-scenes=1")
 
     assert "1 passed, 1 warning" in short
-    assert "--volgraph-scenes=1 has cut survives() short" in short
+    assert "the command line limits this check to 1 cases" in short
     assert "passed" not in pytest_says(tmp_path, "--volgraph-scenes=0")
 
 

@@ -49,15 +49,15 @@ def test_the_story_names_the_call_that_was_lost_and_what_would_have_kept_it():
     story = re.sub(r" *programs\.py:\d+$", "", error.story, flags=re.MULTILINE)
     _, _, story = story.partition("\n")  # the first line is what pytest makes of the assert
     assert story[story.index("when") :] == (
-        "when the power goes after call 4:\n"
+        "when the power fails after call 4:\n"
         "  1  create journal.new\n"
         "  2  write journal.new, 4 bytes at 0  on the disk\n"
         "  3  fsync journal.new\n"
         "  4  rename journal.new -> journal    LOST\n"
         "         promised: 'one'\n"
-        "a new start found: journal.new = b'one\\n'\n"
+        "after the restart: journal.new = b'one\\n'\n"
         "to keep call 4: fsync the folder after it\n"
-        "to fsync a folder: fd = os.open(folder, os.O_RDONLY); os.fsync(fd); os.close(fd)"
+        "to fsync a directory: fd = os.open(directory, os.O_RDONLY); os.fsync(fd); os.close(fd)"
     )
     assert str(error) == f"{error.story}\nreplay: survives(..., replay='power 4 without 4')"
 
@@ -91,7 +91,7 @@ def test_a_program_that_only_tries_a_failed_fsync_again_is_caught():
     error = broken(work, check)
 
     assert error.replay == "fail 3 power 5 without 2:data"
-    assert "to keep call 2: the fsync that failed was to save it, and no later one does" in error.story
+    assert "to keep call 2: its fsync failed, and a later one does not save it" in error.story
 
 
 def test_a_program_that_does_not_look_how_much_was_written_is_caught_by_a_full_disk():
@@ -131,7 +131,7 @@ def test_a_rename_on_ext4_does_not_save_what_a_failed_fsync_has_lost(renames_fir
 
     error = broken(recipes.saving(recipe), check, disk="ext4")
 
-    assert "the fsync that failed was to save it" in error.story
+    assert "its fsync failed" in error.story
     assert "ext4 does not" not in broken(recipes.saving(recipe), check, replay=error.replay).story
 
 
@@ -224,7 +224,7 @@ def test_a_store_in_sqlite_is_told_that_it_cannot_be_followed():
         store.put("a", 1)
         store.close()
 
-    with pytest.raises(ValueError, match=r"^store.db: changed past Python's file functions, by sqlite3"):
+    with pytest.raises(ValueError, match=r"^store.db: changed without Python's file functions"):
         survives(work, lambda folder, promised: None)
 
 
@@ -234,7 +234,7 @@ def test_a_table_is_followed_through_an_open_file_and_the_line_is_that_of_the_pr
     def check(folder, promised):
         assert not promised or list(folder.iterdir())
 
-    with pytest.raises(ValueError, match="Give the library an open file: `with open") as refused:
+    with pytest.raises(ValueError, match="pass an open file: `with open") as refused:
         survives(lambda folder: table.to_parquet(folder / "t.parquet"), check)
 
     def as_told(folder):
@@ -256,7 +256,7 @@ def test_a_library_that_writes_past_an_open_file_is_followed_through_a_buffer():
         numpy.save(buffer := io.BytesIO(), numpy.arange(9))
         (folder / "a").write_bytes(buffer.getvalue())
 
-    with pytest.raises(ValueError, match=r"as numpy\.save does, give it an io\.BytesIO"):
+    with pytest.raises(ValueError, match=r"as by numpy\.save, pass an io\.BytesIO"):
         survives(work, nothing)
     assert survives(as_told, nothing).calls == 2
 
@@ -282,7 +282,7 @@ def test_the_table_of_recipes_says_what_survives_finds():
 def test_a_loss_that_only_ext4_rules_out_is_told_as_such():
     story = broken(recipes.saving(recipes.rename), recipes.is_whole).story
 
-    assert "POSIX allows this loss, ext4 does not: survives(..., disk='ext4')" in story
+    assert "POSIX allows this loss, ext4 does not: pass disk='ext4'" in story
 
 
 # --- what it promises -------------------------------------------------------------------------------------------------
@@ -339,8 +339,8 @@ def test_a_replay_of_a_call_that_is_now_an_fsync_is_refused():
 
 
 def test_a_search_that_was_cut_short_says_so():
-    assert "there is more to try" in str(survives(*programs.journal(), most=10))
-    assert "there is more to try" not in str(survives(*programs.journal()))
+    assert "to try the remaining cases" in str(survives(*programs.journal(), most=10))
+    assert "to try the remaining cases" not in str(survives(*programs.journal()))
 
 
 def test_a_program_that_tries_for_ever_is_ended():
@@ -375,7 +375,7 @@ def test_a_program_that_a_failing_call_blocks_is_ended_with_that_call():
 
     error = broken(work, nothing)
 
-    assert re.match(r"work\(\) does not end: after .* s it is still at test_survives.py:\d+\n", error.story)
+    assert re.match(r"work\(\) did not return: after .* s it is still at test_survives.py:\d+\n", error.story)
     assert "when call 1 fails:\n  1  create a  FAILS" in error.story
     assert error.replay == "fail 1 kill 1"
     assert "after 99.0 s" in broken(work, nothing, replay=error.replay, timeout=99).story
@@ -388,7 +388,7 @@ def test_a_check_that_a_loss_blocks_is_ended():
 
     story = broken(save, check).story
 
-    assert story.startswith("check() does not end")
+    assert story.startswith("check() did not return")
     assert "when the program is killed after call 1" in story
 
 
@@ -418,7 +418,7 @@ def test_what_a_program_did_before_it_was_ended_is_told():
 
     story = broken(work, check).story
 
-    assert "when the disk is full from call 3 on, and the program tries again for ever" in story
+    assert "when the disk is full from call 3, and the program retries forever" in story
     assert len(story.splitlines()) < 50
 
 
@@ -554,7 +554,7 @@ def flush_a_map(file):
 def test_a_sync_that_is_not_seen_is_named(sync, told):
     story = broken(*writing(lambda file: (file.write(b"text"), sync(file)))).story
 
-    assert re.findall("does not see a sync by (.*): ", story) == told
+    assert re.findall("a sync by (.*) is not seen: ", story) == told
 
 
 def test_errors_that_a_failing_call_causes_elsewhere_are_not_printed(capfd):
@@ -611,19 +611,19 @@ async def wait_and_promise(folder):
     ("work", "check", "options", "error", "told"),
     [
         (save, nothing, {"disk": "xfs"}, ValueError, "disk='xfs': choose one of 'posix', 'ext4'"),
-        (save, nothing, {"replay": "power"}, ValueError, "'power': take it from a failure, such as 'power 15 without"),
+        (save, nothing, {"replay": "power"}, ValueError, "'power': copy it from a failure, such as 'power 15 without"),
         (save, nothing, {"replay": "kill 7"}, ValueError, "'kill 7': this time the program made only 2 calls"),
         (save, nothing, {"replay": "power 2 without 1:half"}, ValueError, "call 1 is now 'create a': run without"),
-        (save, nothing, {"replay": "power 1 without 2"}, ValueError, "call 2 comes after the loss of power"),
+        (save, nothing, {"replay": "power 1 without 2"}, ValueError, "call 2 comes after the power loss"),
         (save, nothing, {"most": 0}, ValueError, "most=0 would try nothing: choose 1 or more"),
         (save, nothing, {"timeout": 0}, ValueError, "timeout=0: choose more than 0 seconds"),
-        (lambda folder: None, nothing, {}, ValueError, "work() has written nothing below the folder"),
+        (lambda folder: None, nothing, {}, ValueError, "work() has written nothing below its directory"),
         (wait, nothing, {}, TypeError, "work() is async: call asyncio.run() in it"),
         (wait_and_promise, nothing, {}, TypeError, "work() is async: make it a plain `def` that runs each step by"),
         (save, wait, {}, TypeError, "check() is async: call asyncio.run() in it"),
         (lambda folder: [threading.Lock()], nothing, {}, TypeError, "lock' object): promise plain data, such as"),
         (save, lambda *_: False, {}, TypeError, "check() must raise an error, such as by `assert`; it returned False"),
-        (lambda folder: survives(save, nothing), nothing, {}, RuntimeError, "survives() is running already"),
+        (lambda folder: survives(save, nothing), nothing, {}, RuntimeError, "a crash test is already running"),
     ],
 )
 def test_a_mistake_of_the_caller_is_told(work, check, options, error, told):
@@ -639,7 +639,7 @@ def test_a_check_that_fails_without_any_fault_fails_as_it_is():
         survives(save, check)
 
     assert not isinstance(caught.value, Broken)
-    assert "nothing was lost yet" in caught.value.__notes__[0]
+    assert "failed without any fault" in caught.value.__notes__[0]
 
 
 # --- all is put back --------------------------------------------------------------------------------------------------

@@ -133,7 +133,7 @@ def test_a_translator_that_never_answers_is_a_difference(tmp_path: Path, monkeyp
             return ReplyFuture()
 
     monkeypatch.setattr("volgraph.testing.model.runner.SECONDS_MAX", 0.05)
-    with pytest.raises(AssertionError, match="no end after"):
+    with pytest.raises(AssertionError, match="did not finish in"):
         testing.like_a_directory(lambda brick: Stuck("b", [brick]), folder=tmp_path, replay=[("statvfs", b"")])
 
 
@@ -211,7 +211,7 @@ def test_what_differs_on_purpose_can_be_left_out() -> None:
         without = dict.fromkeys(left_out, "a trash can")
         return testing.like_a_directory(lambda disk: Trash("trash", [disk]), replay=steps, without=without)
 
-    assert str(tried("/.trash", "nlink")).endswith("\nleft out: /.trash: a trash can\nleft out: nlink: a trash can")
+    assert str(tried("/.trash", "nlink")).endswith("\nskipped /.trash: a trash can\nskipped nlink: a trash can")
     assert "unlink" not in tried("/.trash", "unlink").steps
     for too_little in ("/.trash", "nlink"):
         with pytest.raises(AssertionError):

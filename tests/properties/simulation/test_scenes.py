@@ -33,7 +33,7 @@ def test_split_brain_is_shown(backend):
     story = play(SPLIT_BRAIN, no_quorum, backend=backend)
 
     happened = [line.split(maxsplit=1)[1] for line in str(story).splitlines()[2:]]
-    assert story.wrong == "x cannot be read though all disks are back: EIO"
+    assert story.wrong == "x cannot be read although all disks are back: EIO"
     assert sorted(happened) == sorted(
         [
             "put x1: ok                          |     |",
@@ -57,7 +57,7 @@ def test_hunt_finds_the_split_brain_by_itself():
         hunt(no_quorum, scenes=1000)
 
     assert len(caught.value.replay.split(";")) <= 5
-    assert "cannot be read though all disks are back" in caught.value.story
+    assert "cannot be read although all disks are back" in caught.value.story
 
 
 def test_three_copies_have_no_split_brain_and_equal_seeds_give_equal_stories():
@@ -71,15 +71,15 @@ def test_three_copies_have_no_split_brain_and_equal_seeds_give_equal_stories():
     ("scene", "told"),
     [
         ("one put", "'one put': write it like '0 one put x' or '10 a power'"),
-        ("now one put x", "begin with the seconds, such as 10; 'now' are none"),
+        ("now one put x", "start with the time in seconds, such as 10, not 'now'"),
         ("0 five put x", "there is no 'five': a client is one, two, three or four, a disk a or b"),
         ("0 c power", "there is no 'c': a client is one, two, three or four, a disk a or b"),
         ("0 one puts x", "a client does put, get, loses, silent, finds or dies, not 'puts'"),
         ("0 one loses c", "'0 one loses c': name the disk: a or b"),
         ("0 one put x y", "name one key, in letters and digits, such as x"),
         ("0 a explodes", "a disk does power, dies, back, full, room, sick or well, not 'explodes'"),
-        ("0 a power b", "'power' is the last word"),
-        ("0 one dies b", "'dies' is the last word"),
+        ("0 a power b", "'power' takes no argument"),
+        ("0 one dies b", "'dies' takes no argument"),
     ],
 )
 def test_a_wrong_line_is_told_with_what_could_stand_there(scene, told):
@@ -130,7 +130,7 @@ def test_the_first_scenes_show_the_best_known_faults(store, monkeypatch):
         "volgraph.testing.simulation.consistency.draw", lambda *_: pytest.fail("it needs a drawn scene")
     )
 
-    with pytest.raises(Broken, match=r"read (nothing|[xy]1) at .* though 'put [xy][123]' was acknowledged"):
+    with pytest.raises(Broken, match=r"read (nothing|[xy]1) at .* although 'put [xy][123]' was acknowledged"):
         hunt(store=store, copies=3)
 
 
@@ -187,7 +187,7 @@ def test_a_program_on_one_volume_loses_a_name_that_it_has_not_synced():
     assert "last read nothing" in play("0 one put x; 1 a power; 1 b power", no_quorum, store=Notes).wrong
 
 
-@pytest.mark.parametrize("scenes", [8, soak(1000)])
+@pytest.mark.parametrize("examples", [8, soak(1000)])
 def test_a_quorum_that_is_right_is_clean_and_the_search_tells_what_it_met(scenes):
     hunted = hunt(store=Quorum, copies=3, scenes=scenes)
 
@@ -218,13 +218,13 @@ def test_hypothesis_finds_a_scene_that_breaks_a_promise():
 def test_a_replay_from_the_command_line_is_played_alone(monkeypatch):
     monkeypatch.setattr(_options, "replay", "0 one put x")
 
-    assert hunt(no_quorum).scenes == 0
+    assert hunt(no_quorum).scenes == 1
 
 
 def test_a_search_that_the_command_line_cuts_short_says_so(monkeypatch):
-    monkeypatch.setattr(_options, "scenes", 2)
+    monkeypatch.setattr(_options, "examples", 2)
 
-    with pytest.warns(UserWarning, match="--volgraph-scenes=2 has cut hunt"):
+    with pytest.warns(UserWarning, match="limits this check to 2 of 200"):
         assert hunt(store=Quorum, copies=3).scenes == 2
 
 
@@ -235,7 +235,7 @@ def test_a_search_says_what_it_needs():
         hunt(no_quorum, copies=0)
     with pytest.raises(ValueError, match="scenes=0 would try nothing"):
         hunt(no_quorum, scenes=0)
-    with pytest.raises(ValueError, match="name what to hunt in"):
+    with pytest.raises(ValueError, match="nothing to check"):
         hunt(copies=3)
 
 
@@ -266,7 +266,7 @@ def test_an_error_that_is_no_refusal_is_found_and_told_with_its_line():
     line = Numbers.get.__code__.co_firstlineno + 2
     assert caught.value.replay == "0 one put x"
     assert caught.value.story.startswith(
-        f"wrong: get x of last ended with ValueError: invalid literal for int() with base 10: b'^X1'"
+        f"violation: get x of last raised ValueError: invalid literal for int() with base 10: b'x1\\x00'"
         f" (test_scenes.py:{line})\n"
     )
     assert isinstance(caught.value.__cause__, ValueError)
@@ -363,7 +363,7 @@ def test_a_store_that_is_written_wrongly_is_told_how():
 
     assert "put() must be async: write `async def put`" in play("0 one put x", store=Plain).wrong
     assert "get() must return the bytes that were put, or None, not 'x1'" in play("0 one put x", store=Text).wrong
-    with pytest.raises(TypeError, match="given by its name, store=Kept"):
+    with pytest.raises(TypeError, match="as store=Kept"):
         hunt(Kept)
     with pytest.raises(TypeError, match="the factory must return a translator, not None"):
         hunt(lambda disks: None)
@@ -378,7 +378,7 @@ def test_a_store_that_tries_again_without_a_pause_is_stopped(monkeypatch, scene)
                     return await super().put(key, value)
 
     monkeypatch.setattr("volgraph.testing.simulation.consistency.STEPS_MAX", (200, 5000))
-    with pytest.raises(SimLivelock, match="let it wait between two tries") as caught:
+    with pytest.raises(SimLivelock, match="wait between attempts") as caught:
         play(scene, store=Hurries, copies=1)
 
     assert caught.value.__notes__ == [f"in the scene {scene!r}"]
@@ -393,14 +393,14 @@ def test_a_store_that_never_acknowledges_anything_proves_nothing():
 
         async def get(self, key): ...
 
-    with pytest.raises(ValueError, match=r"no put was ever acknowledged.* Most ended with EACCES"):
+    with pytest.raises(ValueError, match=r"no put was acknowledged.* most failed with EACCES"):
         hunt(store=Refuses, scenes=3)
 
 
 def test_a_wrong_replay_is_shown_at_the_hunt_and_not_inside_of_it(monkeypatch):
     monkeypatch.setattr(_options, "replay", "power 3 without 3")
 
-    with pytest.raises(ValueError, match="begin with the seconds") as caught:
+    with pytest.raises(ValueError, match="start with the time") as caught:
         hunt(store=Kept)
 
     assert [entry.path for entry in caught.traceback.filter(caught)] == [Path(__file__)]

@@ -144,7 +144,7 @@ def test_a_thread_of_anyio_is_refused_in_the_simulation_only(backend: str) -> No
         with ThreadPoolExecutor() as other:
             return other.submit(anyio.run, in_a_thread, backend=backend).result()
 
-    with pytest.raises(RuntimeError, match="no threads in a simulation"):
+    with pytest.raises(RuntimeError, match="a simulation has no threads"):
         run(in_a_thread, 1, backend)
     assert run(beside, 1, backend).value == 7
     assert anyio.run(in_a_thread, backend=backend) == 7

@@ -134,6 +134,8 @@ R = TypeVar("R")
 
 OWNER = b"conformance"
 OTHER = b"another owner"
+EVENT_SECONDS = 10.0
+"""How long a node may take to report that its children are down or up."""
 SHOWN_MAX = 200
 """The maximum length of a value in a report."""
 LARGE = payload(300_001)
@@ -309,7 +311,7 @@ class FopBench:
 
     async def reaches(self, state: State, otherwise: str) -> None:
         """Wait for the top node to report a state."""
-        with anyio.move_on_after(SECONDS_MAX / 3):
+        with anyio.move_on_after(EVENT_SECONDS):
             while self.top.state is not state:
                 await self.top.graph.next_change()
         holds(self.top.state is state, f"{self.top.name} {otherwise}")

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import errno
 import random
+import re
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
@@ -165,6 +166,8 @@ WITHOUT_STRICT_READS = tuple(name for name in INVARIANTS if name != "monotonic-r
 AFTER_HEAL = ("no-stale-reads", "sound-blame", "differences-recorded", "heal-converges")
 OF_WHAT_IS_HELD = ("acked-writes-kept", "sound-blame")
 """The invariants that compare what a brick stores with what was written."""
+FATE = re.compile(r"OK|LATE|RE[A-Z_]+|(failing|failing_late|short)\([\w.]+\)")
+"""The `repr` of a fate."""
 VIOLATIONS_KEPT = 100
 SHOWN = 3
 """The number of schedules that a report shows. Those with the fewest faults are chosen."""
@@ -335,6 +338,8 @@ def _checked(
     search = _options.search(1 if examples is None else examples, seed, replay)
     if search.skipped:
         return SweepReport("nothing", 0)
+    if not all(map(FATE.fullmatch, search.replay.split())):
+        raise ValueError(f"replay: {search.replay!r} is not a schedule such as 'OK OK REQUEST_LOST'")
     drawn = 0 if examples is None or search.replay else search.examples
     report = run(faults_max=faults_max, drawn=drawn, seed=search.seed, given=search.replay.split() or None)
     if not report.violations:

@@ -1,0 +1,214 @@
+"""All checks follow one convention, and those for replicas find the legs that would restore deleted files."""
+
+import errno
+import inspect
+import pickle
+from typing import ClassVar
+
+import attrs
+import pytest
+
+from tests.support.kit.legs import Forgetful, Header
+from volgraph import Translator, fail, testing
+from volgraph.graph import Capability, ChildDown
+from volgraph.graph.xdata import MISSED_KEY
+from volgraph.testing import CheckFailed, afr, brick, node
+from volgraph.testing.conformance.replicas import errnos, journal
+from volgraph.translators import Afr, Memory, Unify
+from volgraph.translators.common.missed_changes import object_of
+
+# --- one convention ---------------------------------------------------------------------------------------------------
+
+
+class Garbles(Translator):
+    async def readv(self, *args):
+        reply = await self.child.readv(*args)
+        return reply.with_data(bytes(reply.data)[::-1])
+
+
+def over_brick(child):
+    return Garbles("garbles", [child])
+
+
+def over_mirror(bricks):
+    return Garbles("garbles", [Afr("mirror", bricks)])
+
+
+def unsynced(directory):
+    (directory / "file").write_text("text")
+
+
+def is_there(directory, promised):
+    assert not promised or (directory / "file").read_text() == "text"
+
+
+FAILING = {
+    "check_conformance": (over_brick,),
+    "check_in_mirror": (over_brick,),
+    "check_against_directory": (over_brick,),
+    "check_faults": (over_mirror,),
+    "check_heal_faults": (over_mirror,),
+    "check_consistency": (over_mirror,),
+    "check_simulation": (node(Garbles, afr("mirror", brick("a"), brick("b"))),),
+    "check_crash_safety": (unsynced, is_there),
+}
+
+
+@pytest.mark.parametrize("name", [name for name in testing.__all__ if name.startswith("check_")])
+def test_every_check_takes_examples_seed_and_replay(name):
+    assert {"examples", "seed", "replay"} <= inspect.signature(getattr(testing, name)).parameters.keys()
+
+
+@pytest.mark.parametrize("name", FAILING)
+def test_a_failure_is_raised_and_replays(name, monkeypatch):
+    monkeypatch.setattr("volgraph.testing.simulation.simulate.shrink", lambda history: history)
+    check, arguments = getattr(testing, name), FAILING[name]
+    with pytest.raises(CheckFailed) as found:
+        check(*arguments, examples=100 if name == "check_crash_safety" else 3, seed=1)
+    with pytest.raises(CheckFailed) as replayed:
+        check(*arguments, seed=1, replay=found.value.replay)
+
+    assert replayed.value.replay == found.value.replay
+    assert str(pickle.loads(pickle.dumps(found.value))) == str(found.value)
+
+
+@pytest.mark.parametrize("name", FAILING)
+def test_bad_arguments_are_refused(name):
+    check, arguments = getattr(testing, name), FAILING[name]
+    with pytest.raises(ValueError, match="examples=0"):
+        check(*arguments, examples=0)
+    with pytest.raises(ValueError, match="nonsense"):
+        check(*arguments, replay="nonsense")
+
+
+def test_sweep_accepts_factory_and_reports_ids():
+    reports = [testing.sweep(**{name: over_mirror}, faults_max=0) for name in ("factory", "replicate")]
+
+    assert reports[0].broken == reports[1].broken
+    assert "I02" in reports[0].broken
+    assert "I02 means" in str(reports[0])
+    with pytest.raises(TypeError, match="either factory or replicate"):
+        testing.sweep()
+
+
+# --- selecting contracts ----------------------------------------------------------------------------------------------
+
+
+def test_a_stack_that_contains_a_mirror_conforms():
+    result = testing.check_conformance(lambda child: Afr("mirror", [Memory("other"), child]), examples=1)
+
+    assert result.contracts > 100
+    assert "open_fds_are_counted" in result.inapplicable
+
+
+def test_a_misspelt_declaration_is_refused():
+    class Declares(Translator):
+        changed_contracts: ClassVar = {"what_is_writen_is_read": "a typo"}
+
+    with pytest.raises(ValueError, match=r"Declares\.changed_contracts.*what_is_written_is_read"):
+        testing.check_conformance(lambda child: Declares("declares", [child]))
+
+
+# --- what afr requires of a child -------------------------------------------------------------------------------------
+
+
+@attrs.define(eq=False)
+class Volatile(Translator):
+    """Returns only the journals of objects that were blamed since it started."""
+
+    blamed: bool = attrs.field(init=False, default=False)
+
+    def xattrop(self, *args):
+        self.blamed = True
+        return self.child.xattrop(*args)
+
+    def fxattrop(self, *args):
+        self.blamed = True
+        return self.child.fxattrop(*args)
+
+    async def getxattr(self, call, loc, name):
+        reply = await self.child.getxattr(call, loc, name)
+        return attrs.evolve(reply, values={name: b""}) if name == MISSED_KEY and not self.blamed else reply
+
+
+class DropsWithDirectory(Translator):
+    async def getxattr(self, call, loc, name):
+        if name == MISSED_KEY:
+            await self.child.stat(call.with_xdata(None), type(loc)(object_of(call.asked(name))[0]))
+        return await self.child.getxattr(call, loc, name)
+
+
+class Silent(Translator):
+    def notify(self, event):
+        if not isinstance(event, ChildDown):
+            super().notify(event)
+
+
+def mapping(fop, old, new):
+    async def mapped(self, *args):
+        try:
+            return await getattr(self.child, fop)(*args)
+        except OSError as error:
+            raise fail(new if error.errno == old else error.errno) from None
+
+    return type("Maps", (Translator,), {fop: mapped})
+
+
+@pytest.mark.parametrize(
+    ("leg", "contract"),
+    [
+        (Forgetful, "xattrop_journals_the_entries_of_a_directory"),
+        (Volatile, "the_journal_and_the_counters_survive_a_restart"),
+        (DropsWithDirectory, "the_journal_outlives_its_directory"),
+        (mapping("readv", errno.EBADMSG, errno.EIO), "damage_is_reported_as_ebadmsg_or_euclean"),
+        (mapping("lookup", errno.ENOTCONN, errno.ENOENT), "an_unreachable_brick_is_enotconn"),
+        (mapping("writev", errno.ENOTCONN, errno.EIO), "a_lost_reply_is_an_unknown_outcome"),
+        (Silent, "the_loss_and_the_return_of_the_bricks_are_announced"),
+    ],
+)
+def test_a_leg_that_breaks_a_requirement_is_rejected(leg, contract, monkeypatch):
+    monkeypatch.setattr("volgraph.testing.conformance.harness.EVENT_SECONDS", 0.01)
+    with pytest.raises(CheckFailed) as caught:
+        testing.check_conformance(lambda child: leg("leg", [child]), only=journal.contracts + errnos.contracts)
+
+    assert caught.value.replay.split(",")[0] == contract
+
+
+def test_the_released_check_rejects_a_leg_without_the_journal_also_inside_a_mirror():
+    with pytest.raises(AssertionError, match="every_leg_of_a_mirror_keeps_the_journal"):
+        testing.check(lambda child: Afr("mirror", [Memory("a"), Forgetful("leg", [child])]), only=journal.contracts)
+
+
+def test_a_leg_may_declare_that_it_loses_the_journal():
+    class Declared(Forgetful):
+        loses = frozenset({Capability.JOURNAL})
+
+    result = testing.check_conformance(lambda child: Declared("leg", [child]), only=journal.contracts)
+
+    assert "the_journal_outlives_its_directory" in result.inapplicable
+
+
+def test_a_leg_that_stores_other_sizes_is_safe_in_a_mirror():
+    result = testing.check_in_mirror(lambda child: Header("header", [child]), examples=1)
+
+    assert result.scenarios == 10
+    assert result.outages >= result.scenarios
+
+
+@pytest.mark.parametrize("leg", [Forgetful, Volatile, DropsWithDirectory])
+def test_a_leg_that_loses_the_journal_fails_in_a_mirror(leg):
+    with pytest.raises(CheckFailed) as caught:
+        testing.check_in_mirror(lambda child: leg("leg", [child]), positions=["leg"], examples=1)
+
+    assert "offline a" in caught.value.replay
+    assert caught.value.replay.count(";") < 8
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_removed_file_is_not_seen_while_the_heal_deletes_it(seed):
+    """A pool takes many steps to reply, so the heal can overtake a lookup or a listing."""
+    testing.check_in_mirror(
+        brick=lambda: Unify("pool", [Memory("x"), Memory("y")], namespace=Memory("names")),
+        seed=seed,
+        replay="leg: write /f 1; write /g 1; offline a; unlink /f; unlink /g",
+    )
