@@ -150,7 +150,7 @@ async def _health(args: argparse.Namespace) -> Health:
     from ..daemon.reloads import health_if_edited
     from ..fuse.mountpoint import is_mount
 
-    if (health := await health_if_edited(args.spec)) is not None:
+    if (health := await health_if_edited(args.spec, spec_options_of(args))) is not None:
         return health
     if is_mount(args.spec):
         from ..fuse.status import ask
