@@ -14,6 +14,7 @@ nav:
           - guide/stacks.md
           - guide/writing-translators.md
           - guide/block-transform.md
+          - guide/replica-requirements.md
           - guide/testing-kit.md
           - guide/crash-testing.md
       - Using a volume:

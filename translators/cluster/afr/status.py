@@ -17,12 +17,14 @@ from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
 from volgraph.graph.status.text import moment
 
 from .heal.replica_count import NumberOfCopies
+from .journal import Support, journal_support
 from .membership.clients import not_used_by_all
 from .membership.monitor import MembershipMonitor
 from .membership.outdated import has_missed_something, last_change, last_use
 from .membership.reconfigure import COUNTED_MAX, count_files, files, root_names, unmarked_names, were_never_filled
 from .membership.state import Member, Members, Reject, Rejection
 from .membership.state import State as MemberState
+from .options import no_journal_warning
 from .replica_set import ReplicaSet
 from .report import heal_command
 from .scan import walk
@@ -272,6 +274,7 @@ class AfrStatus(Diagnosable):
         if self.afr.state is State.UP:
             problems += [each async for each in self._possibly_newer()]
             problems += self._offline_in_shared_replicas()
+            problems += [each async for each in self._without_journal()]
         for name in await not_used_by_all(self.afr):
             fact = f"a running client is not using replica {name} yet"
             wait = "stop no server yet, and if this persists check that all clients reach it; in a few seconds"
@@ -389,6 +392,12 @@ class AfrStatus(Diagnosable):
                 after = "" if since is None else f" after {moment(since)}"
                 fact = f"reads may be stale if {name} was written on its own{after}"
                 yield Problem(Code.MAY_BE_NEWER, name, fact, first)
+
+    async def _without_journal(self) -> AsyncIterator[Problem]:
+        afr = self.afr
+        for child in sorted(afr.replicas.up) if len(afr.children) > 1 else ():
+            if await journal_support(afr.children[child], afr.replicas.own_call()) is not Support.FULL:
+                yield Problem("no-journal", afr.name, no_journal_warning(self._name(child)), impact=Impact.NOTICE)
 
     def _may_have_run_alone(self, child: int) -> bool:
         replicas = self.afr.replicas
