@@ -187,7 +187,7 @@ def test_a_program_on_one_volume_loses_a_name_that_it_has_not_synced():
     assert "last read nothing" in play("0 one put x; 1 a power; 1 b power", no_quorum, store=Notes).wrong
 
 
-@pytest.mark.parametrize("examples", [8, soak(1000)])
+@pytest.mark.parametrize("scenes", [8, soak(1000)])
 def test_a_quorum_that_is_right_is_clean_and_the_search_tells_what_it_met(scenes):
     hunted = hunt(store=Quorum, copies=3, scenes=scenes)
 
