@@ -9,8 +9,20 @@ store       the inode tree, its unsynced changes and the fault plan
 inode       one object, and sparse file contents
 """
 
-from .inode import PAGE
+from .inode import PAGE, Inode, SparseBytes
 from .memory import Memory
-from .store import Fault, Faults, Item, Keep, MemoryStore
+from .store import Fault, Faults, Item, Keep, MemoryChangeJournal, MemoryStore, Place
 
-__all__ = ["PAGE", "Fault", "Faults", "Item", "Keep", "Memory", "MemoryStore"]
+__all__ = [
+    "PAGE",
+    "Fault",
+    "Faults",
+    "Inode",
+    "Item",
+    "Keep",
+    "Memory",
+    "MemoryChangeJournal",
+    "MemoryStore",
+    "Place",
+    "SparseBytes",
+]
