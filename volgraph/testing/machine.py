@@ -1,0 +1,634 @@
+"""A Hypothesis state machine that runs a stack through file operations and faults, and compares it with a model.
+
+The machine knows nothing about the stack, so it injects only faults after which every correct stack must return the
+acknowledged data or an error. Between two heals at most one brick fails on its own; otherwise a mirror without quorum
+could reach split-brain. Faults of all bricks together are allowed at any time.
+"""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import errno
+import logging
+import os
+import random
+import sys
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import wraps
+from inspect import signature
+from typing import Any, ClassVar, Concatenate, NoReturn, ParamSpec, TypeVar
+
+import anyio
+import attrs
+import hypothesis
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
+
+from volgraph.graph import FOPS, FopKind, Graph, ReplyFuture, Translator
+from volgraph.translators.storage.memory import Memory, MemoryStore
+from volgraph.volume import Volume
+
+from . import _options
+from ._common import CheckFailed, describe_error, made_by
+from .payloads import excerpts, payload
+from .runtime.loop import SimLoop
+from .runtime.network import simulated
+from .runtime.transcript import no_threads
+from .sweeps.injection import OK, REPLY_LOST, Fate, FaultInjector, Moment, failing
+
+R = TypeVar("R")
+P = ParamSpec("P")
+
+STEP_SECONDS = 0.1
+"""The virtual time that passes after each step."""
+CONNECT_SECONDS = 10.0
+HANG_SECONDS = 3600.0
+CHANGES = (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY)
+PATHS = ("/x", "/y", "/d/z")
+DIRECTORIES = ("/", "/d")
+
+
+class Violation(AssertionError):
+    """A built-in invariant does not hold. The message starts with its name."""
+
+
+@attrs.frozen
+class Step:
+    """One step of a run: the name of a rule and its arguments. `step.args["path"]` is the path of a file operation."""
+
+    rule: str
+    args: Mapping[str, Any]
+
+    def __str__(self) -> str:
+        return f"{self.rule}({', '.join(map(repr, self.args.values()))})"
+
+
+@attrs.define(eq=False)
+class Brick:
+    """An in-memory brick of a `StackMachine`. Reading it sends no fop, and works while it is offline."""
+
+    name: str
+    online: bool = True
+    _store: MemoryStore = attrs.field(init=False, factory=MemoryStore, repr=False)
+    _memory: Memory = attrs.field(init=False, repr=False)
+    _link: FaultInjector = attrs.field(init=False, repr=False)
+    _write_error: int = attrs.field(init=False, default=0, repr=False)
+    _changes_before_loss: int | None = attrs.field(init=False, default=None, repr=False)
+
+    @property
+    def files(self) -> dict[str, bytes]:
+        """The stored contents of each regular file, by its path on the brick."""
+        return {path: item.content for path, item in self._store.image().items() if item.kind == "file"}
+
+    @property
+    def xattrs(self) -> dict[str, dict[str, bytes]]:
+        """The xattrs of each object, including afr's pending counters, by its path on the brick."""
+        return {path: dict(inode.xattrs) for path, inode in self._store.walk()}
+
+    def _new_node(self) -> Translator:
+        self._memory = Memory(f"{self.name}-disk", store=self._store)
+        self._link = FaultInjector(self.name, [self._memory], decide=self._fate, reachable=self.online)
+        return self._link
+
+    def _fate(self, moment: Moment) -> Fate:
+        if self._write_error and moment.fop == "writev":
+            return failing(self._write_error)
+        if self._changes_before_loss is None or FOPS[moment.fop] not in CHANGES:
+            return OK
+        self._changes_before_loss = self._changes_before_loss - 1 if self._changes_before_loss else None
+        return REPLY_LOST if self._changes_before_loss is None else OK
+
+    def _set_online(self, online: bool) -> None:
+        if online != self.online:
+            self.online = online
+            (self._link.come_up if online else self._link.go_down)()
+
+
+def step(**strategies: Any) -> Callable[[Callable[Concatenate[Any, P], Awaitable[None]]], Callable[..., None]]:
+    """Like Hypothesis's `rule`, for an async method. The step is recorded, and runs on virtual time."""
+
+    def declare(method: Callable[Concatenate[Any, P], Awaitable[None]]) -> Callable[..., None]:
+        parameters = signature(method)
+
+        def run(self: StackMachine, *args: Any, **kwargs: Any) -> None:
+            if self._needs_operator:
+                return
+            bound = parameters.bind(self, *args, **kwargs)
+            bound.apply_defaults()
+            arguments = dict(list(bound.arguments.items())[1:])
+            if arguments.get("brick") is not None:
+                arguments["brick"] = self._choose(arguments["brick"])
+            self.steps.append(Step(method.__name__, arguments))
+            self.run(method(self, **arguments))  # type: ignore[call-arg]
+            self.run(anyio.sleep(STEP_SECONDS))
+
+        as_rule: Callable[[Callable[..., None]], Callable[..., None]] = rule(**strategies)
+        return as_rule(wraps(method)(run))
+
+    return declare
+
+
+_paths = st.sampled_from(PATHS)
+_sizes = st.sampled_from((300, 1, 0, 4096, 5000, 70_000))
+_bricks = st.integers(0, 11)
+"""A brick's position, modulo the number of bricks. Twelve is fair to 2, 3, 4 and 6 of them."""
+
+
+class StackMachine(RuleBasedStateMachine):
+    """A state machine for your own stack. Override `stack`, add `@invariant()` methods, and call `check_stack`."""
+
+    brick_names: ClassVar[Sequence[str]] = ("a", "b")
+    """The names of the bricks that `stack` receives."""
+    allowed_errors: ClassVar[Sequence[int]] = ()
+    """The errnos with which the stack may refuse a change although no fault is active, such as EDQUOT."""
+
+    model: dict[str, bytes | None]
+    """The contents that each path must have, or None if it must not exist.
+
+    A path is left out while its state is unknown: after a failed change, or a power loss before its fsync.
+    """
+    durable: set[str]
+    """The paths whose state in `model` must survive a power loss."""
+    steps: list[Step]
+    """All steps so far."""
+    acknowledged: list[Step]
+    """The changes and fsyncs that succeeded, in order."""
+    bricks: dict[str, Brick]
+    """The bricks, by name."""
+    healed: bool
+    """Whether no fault has been injected since the start or the last heal."""
+    volume: Volume
+    """The open volume, for use with `run`. `volume.graph` has the nodes of the stack."""
+
+    def stack(self, bricks: list[Translator]) -> Translator:
+        """Return a new stack over the bricks. This is called again after each restart and power loss."""
+        raise NotImplementedError(f"{type(self).__name__} needs a method stack(self, bricks) that returns a translator")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.model, self.durable = dict.fromkeys(PATHS), set(PATHS)
+        self.steps, self.acknowledged = [], []
+        self.bricks = {name: Brick(name) for name in self.brick_names}
+        self.healed = True
+        self._faulty: str | None = None
+        """The brick that has failed on its own since the last heal."""
+        self._lost_power = False
+        self._needs_operator = False
+        """A file in an unknown state has become a conflict or unreadable. That is allowed, and ends the run."""
+        self._starts = 0
+        self._outer_error = sys.exception()
+        self._loop = SimLoop(random.Random(0))
+        self._client: asyncio.Task[None] | None = None
+        self._stopping: ReplyFuture[None] = ReplyFuture()
+        try:
+            self.run(self._set_up())
+        except BaseException:
+            self._close()
+            raise
+
+    def run(self, work: Awaitable[R]) -> R:
+        """Await something on virtual time, and return its result: `self.run(self.volume.listdir("/"))`."""
+
+        async def bounded() -> R:
+            with anyio.move_on_after(HANG_SECONDS):
+                return await work
+            raise Violation(f"bounded-time: a call has not returned after {HANG_SECONDS:g} virtual seconds")
+
+        with no_threads("asyncio"), _only_errors_logged():
+            try:
+                return self._loop.run_until_complete(bounded())
+            finally:
+                if self._client is not None and self._client.done():
+                    self._client.result()  # a background task of the stack has raised
+
+    def teardown(self) -> None:
+        """Finish a run that has not failed with a heal and a power loss, so that no damage stays hidden."""
+        try:
+            if sys.exception() is self._outer_error:
+                if not self.healed:
+                    self.heal()
+                self.power_loss()
+        finally:
+            self._close()
+
+    # --- file operations ----------------------------------------------------------------------------------------------
+
+    @step(path=_paths, size=_sizes, sync=st.booleans())
+    async def write(self, path: str, size: int, sync: bool = False) -> None:
+        """Create a file or replace its contents, and optionally fsync it."""
+        data = self._new_data(size)
+        if await self._change(self._write(path, "wb", data, 0, sync), {path: data}) and sync:
+            self.durable.add(path)
+
+    @step(path=_paths, size=_sizes, offset=_sizes)
+    async def pwrite(self, path: str, size: int, offset: int) -> None:
+        """Write into an existing file."""
+        if (old := self.model.get(path)) is not None:
+            data = self._new_data(size)
+            new = old[:offset].ljust(offset, b"\0") + data + old[offset + size :] if data else old
+            await self._change(self._write(path, "r+b", data, offset), {path: new})
+
+    @step(path=_paths, size=_sizes)
+    async def append(self, path: str, size: int) -> None:
+        """Append to a file, creating it if necessary."""
+        if path in self.model:
+            data = self._new_data(size)
+            await self._change(self._write(path, "ab", data), {path: (self.model[path] or b"") + data})
+
+    @step(path=_paths, size=_sizes)
+    async def truncate(self, path: str, size: int) -> None:
+        """Shorten or extend an existing file."""
+        if (old := self.model.get(path)) is not None:
+            await self._change(self.volume.truncate(path, size), {path: old[:size].ljust(size, b"\0")})
+
+    @step(path=_paths, to=_paths)
+    async def rename(self, path: str, to: str) -> None:
+        """Rename an existing file, replacing any file at the new path."""
+        if (old := self.model.get(path)) is not None and to != path:
+            await self._change(self.volume.rename(path, to), {path: None, to: old})
+
+    @step(path=_paths)
+    async def unlink(self, path: str) -> None:
+        """Remove an existing file."""
+        if self.model.get(path) is not None:
+            await self._change(self.volume.unlink(path), {path: None})
+
+    @step(path=_paths)
+    async def fsync(self, path: str) -> None:
+        """Make a file, or its absence, durable."""
+        if path in self.model and await self._change(self._sync(path, self.model[path] is not None), {}):
+            self.durable.add(path)
+
+    @step()
+    async def read(self) -> None:
+        """Read and list every file."""
+        await self._compare("no-stale-reads", may_fail=not self.healed)
+
+    # --- faults -------------------------------------------------------------------------------------------------------
+
+    @step(brick=_bricks)
+    async def disconnect(self, brick: str) -> None:
+        """Take a brick offline. It writes back its cache, since no later fsync can reach it."""
+        (failed,) = self._fail(brick)
+        failed._set_online(False)
+        for inode in failed._store.inodes.values():
+            failed._store.sync(inode)
+
+    @precondition(lambda self: not all(brick.online for brick in self.bricks.values()))
+    @step()
+    async def reconnect(self) -> None:
+        """Bring an offline brick back, without waiting for a heal."""
+        for each in self.bricks.values():
+            each._set_online(True)
+
+    @step(brick=_bricks, after=st.integers(0, 5))
+    async def lose_reply(self, brick: str, after: int = 0) -> None:
+        """Let a brick execute `after` more modifying fops, and lose its reply to the next."""
+        self._fail(brick)[0]._changes_before_loss = after
+
+    @step(brick=st.none() | _bricks, error=st.sampled_from(("EIO", "ENOSPC")))
+    async def fail_writes(self, brick: str | None = None, error: str = "EIO") -> None:
+        """Make the writes of one brick, or of all, fail during the next change."""
+        for each in self._fail(brick):
+            each._write_error = getattr(errno, error)
+
+    @step(brick=st.none() | _bricks)
+    async def power_loss(self, brick: str | None = None) -> None:
+        """Drop what one brick has not synced, and restart it. Without a brick, all do, and so does the client."""
+        was_healed, failed = self.healed, self._fail(brick)
+        self._lost_power = True
+        self.model = {path: data for path, data in self.model.items() if path in self.durable}
+        for each in failed:
+            each._memory.crash("synced")
+        if brick is not None:
+            await anyio.sleep(1)
+            failed[0]._memory.restart()
+            return
+        await self._stop()
+        for absent in failed if was_healed and len(failed) > 1 else ():  # a good replica could hide a bad one
+            for each in failed:
+                each.online = each is not absent
+            await self._start()
+            await self._compare("fsync-durable", may_fail=True, when=f" with brick {absent.name} offline")
+            await self._stop()
+        await self._heal("fsync-durable")
+
+    @step()
+    async def restart(self) -> None:
+        """Close the volume and open a new stack."""
+        await self._stop()
+        await self._start()
+
+    @step(seconds=st.sampled_from((3, 30)))
+    async def wait(self, seconds: float) -> None:
+        """Let timers and background heals run."""
+        await anyio.sleep(seconds)
+
+    @precondition(lambda self: not self.healed)
+    @step()
+    async def heal(self) -> None:
+        """End all faults and heal. Then read every file, and compare the replicas."""
+        await self._heal("acked-writes-kept")
+
+    # --- combinations that single random steps would seldom reach -----------------------------------------------------
+
+    @initialize(count=st.integers(0, len(PATHS)))
+    def create_files(self, count: int) -> None:
+        for path in PATHS[:count]:
+            self.write(path, 300, True)
+
+    @rule(brick=st.none() | _bricks, path=_paths, size=_sizes)
+    def write_to_failing_brick(self, brick: int | None, path: str, size: int) -> None:
+        self.fail_writes(brick)
+        self.write(path, size)
+        self.heal()
+
+    @rule(brick=_bricks, path=_paths, size=_sizes)
+    def write_during_outage(self, brick: int, path: str, size: int) -> None:
+        self.disconnect(brick)
+        self.write(path, size)
+        self.heal()
+
+    # --- the model ----------------------------------------------------------------------------------------------------
+
+    def _new_data(self, size: int) -> bytes:
+        return payload(size, start=len(self.steps))
+
+    async def _write(self, path: str, mode: str, data: bytes, offset: int | None = None, sync: bool = False) -> None:
+        async with self.volume.open(path, mode) as file:
+            if offset:
+                await file.seek(offset)
+            await file.write(data)
+            if sync:
+                await file.fsync()
+        if sync:
+            await self._sync(path, contents=False)
+
+    async def _sync(self, path: str, contents: bool) -> None:
+        """Sync all directories, because a rename may have involved any."""
+        for each in (path, *DIRECTORIES) if contents else DIRECTORIES:
+            await self.volume.fsync(each)
+
+    async def _change(self, operation: Awaitable[object], result: Mapping[str, bytes | None]) -> bool:
+        """Run an operation that leads to `result`, update the model, and return whether it succeeded."""
+        self.durable -= result.keys()
+        try:
+            await operation
+        except OSError as error:
+            if self.healed and error.errno not in self.allowed_errors:
+                raise Violation(f"available: {self.steps[-1]} failed without any fault: {error}") from error
+            for path in result:
+                self.model.pop(path, None)
+            return False
+        finally:
+            for brick in self.bricks.values() if result else ():
+                brick._write_error = 0
+        self.model.update(result)
+        self.acknowledged.append(self.steps[-1])
+        return True
+
+    async def _contents(self, path: str) -> bytes | None:
+        try:
+            return await self.volume.read_bytes(path)
+        except FileNotFoundError:
+            return None
+
+    async def _compare(self, invariant: str, may_fail: bool = False, when: str = "") -> None:
+        """Raise `Violation` unless reads and listings agree with the model."""
+
+        def differs(text: str, name: str = invariant) -> NoReturn:
+            raise Violation(f"{name}: {text}{when}")
+
+        listings: dict[str, list[str]] = {}
+        for path, expected in self.model.items():
+            directory, name = os.path.split(path)
+            try:
+                found = await self._contents(path)
+                if directory not in listings:
+                    listings[directory] = await self.volume.listdir(directory)
+                listed = name in listings[directory]
+            except OSError as error:
+                if may_fail:
+                    continue
+                differs(f"{path} cannot be read ({error.strerror})")
+            if expected is None and (found is not None or listed):
+                differs(f"{path} should not exist", "no-resurrection")
+            if expected is not None and (found is None or not listed):
+                differs(f"{path} is missing" if found is None else f"{path} is not listed")
+            if found != expected:
+                differs("{} has {}, expected {}".format(path, *excerpts(found or b"", expected or b"")))
+
+    async def _heal(self, invariant: str) -> None:
+        for brick in self.bricks.values():
+            brick._write_error, brick._changes_before_loss = 0, None
+            if self._client is None:
+                brick.online = True
+            brick._set_online(True)
+        if self._client is None:
+            await self._start()
+        await self._settle()
+        await self._compare(invariant, may_fail=True, when=" before the heal")
+        report = await self.volume.heal(verify=self._lost_power)
+        await self._compare(invariant, when=" after the heal")
+        self._needs_operator = bool(report.split_brain) and len(self.model) < len(PATHS)
+        try:
+            self.model |= {path: await self._contents(path) for path in PATHS if path not in self.model}
+        except OSError:
+            self._needs_operator = True
+        if self._needs_operator:
+            return
+        if not report.clean:
+            left = (*report.split_brain, *report.failed, *report.pending)[0]
+            raise Violation(f"heal-converges: {os.fsdecode(left.path or b'?')} is not healed: {left.reason}")
+        if not self._lost_power and (differing := (await self.volume.heal(verify=True)).items):
+            path = os.fsdecode(differing[0].path or b"?")
+            raise Violation(f"differences-recorded: a heal left replicas of {path} that differ")
+        self.healed, self._faulty, self._lost_power = True, None, False
+
+    # --- bricks and the client ----------------------------------------------------------------------------------------
+
+    def _choose(self, brick: int | str) -> str:
+        """Return the name of the brick that a rule acts on. A position stands for the faulty brick, if there is one."""
+        names = list(self.bricks)
+        return brick if isinstance(brick, str) else self._faulty or names[brick % len(names)]
+
+    def _fail(self, brick: str | None) -> list[Brick]:
+        """Note that a fault begins, and return its bricks."""
+        self.healed = False
+        self._faulty = brick or self._faulty
+        return list(self.bricks.values()) if brick is None else [self.bricks[brick]]
+
+    async def _set_up(self) -> None:
+        await self._start()
+        for directory in DIRECTORIES[1:]:
+            await self.volume.mkdir(directory)
+        await self._sync("/", contents=False)
+
+    async def _start(self) -> None:
+        top = made_by(self.stack, [brick._new_node() for brick in self.bricks.values()])
+        self._starts += 1  # a new seed, or gfids would repeat
+        graph, started = Graph(top, simulated(self._starts)), ReplyFuture[None]()
+        self._stopping = ReplyFuture()
+
+        async def serve() -> None:
+            try:
+                async with graph:
+                    started.resolve(None)
+                    await self._stopping
+            except Exception as error:
+                started.reject(error)
+                raise
+
+        self._client = asyncio.create_task(serve())
+        await started
+        self.volume = Volume(graph, umask=0o022)
+        await self._settle()
+
+    async def _settle(self) -> None:
+        await anyio.sleep(STEP_SECONDS)
+        await self.volume.graph.heard_from_all(CONNECT_SECONDS)
+
+    async def _stop(self) -> None:
+        client, self._client = self._client, None
+        if client is not None:
+            self._stopping.resolve(None)
+            await client
+
+    def _close(self) -> None:
+        try:
+            self.run(self._stop())
+        finally:
+            self._loop.run_until_complete(self._loop.shutdown_asyncgens())
+            self._loop.close()
+
+
+@contextmanager
+def _only_errors_logged() -> Iterator[None]:
+    """Drop the warnings about injected faults. Those of a whole search would bury the report."""
+    logger = logging.getLogger("volgraph")
+    level = logger.level
+    logger.setLevel(level or logging.ERROR)
+    try:
+        yield
+    finally:
+        logger.setLevel(level)
+
+
+# --- searching and replaying ------------------------------------------------------------------------------------------
+
+
+@attrs.define
+class StackStats:
+    """What `check_stack` has covered: the numbers of runs, of their steps, and of acknowledged operations."""
+
+    examples: int = 0
+    steps: int = 0
+    acknowledged: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.examples} runs passed, with {self.steps} steps and {self.acknowledged} acknowledged operations"
+
+
+def check_stack(
+    machine: type[StackMachine], *, examples: int = 50, seed: int = 0, replay: str | None = None, steps: int = 20
+) -> StackStats:
+    """Run a `StackMachine` `examples` times, with at most `steps` random steps each.
+
+    A few fixed runs come first, which try each fault on each brick.
+
+    Raise `CheckFailed` with the shortest failing run that Hypothesis finds. `replay` runs only the given steps, such as
+    `"write('/x', 300, True); power_loss()"`.
+    """
+    __tracebackhide__ = True
+    if not (isinstance(machine, type) and issubclass(machine, StackMachine)):
+        raise TypeError(f"check_stack needs a subclass of StackMachine, not {machine!r}")
+    search, checked = _options.search(examples, seed, replay), StackStats()
+    if search.skipped:
+        return checked
+    program = _parse(machine, search.replay) if search.replay else None
+    latest: StackMachine | None = None
+
+    def count() -> None:
+        if latest is not None:
+            checked.examples += 1
+            checked.steps += len(latest.steps)
+            checked.acknowledged += len(latest.acknowledged)
+
+    def new_machine() -> StackMachine:
+        nonlocal latest
+        count()
+        latest = None
+        latest = machine()
+        return latest
+
+    try:
+        if program is None:
+            for text in _fixed_runs(machine.brick_names):
+                _replay(new_machine(), _parse(machine, text))
+            settings = hypothesis.settings(SETTINGS, max_examples=search.examples, stateful_step_count=steps)
+            factory: Any = hypothesis.seed(search.seed)(new_machine)
+            run_state_machine_as_test(factory, settings=settings)
+        else:
+            _replay(new_machine(), program)
+    except Exception as error:
+        if latest is None:  # the stack does not start
+            raise
+        reason = str(error) if isinstance(error, Violation) else describe_error(error)
+        text = "; ".join(map(str, latest.steps)) or "read()"
+        report = "\n    ".join([f"{reason}\nafter these steps:", *map(str, latest.steps)])
+        raise CheckFailed(report, text, f"check_stack({machine.__name__}, replay={text!r})") from error
+    count()
+    return checked
+
+
+SETTINGS = hypothesis.settings(
+    database=None,
+    deadline=None,
+    derandomize=False,
+    phases=(hypothesis.Phase.generate, hypothesis.Phase.shrink),
+    print_blob=False,
+    report_multiple_bugs=False,
+    suppress_health_check=list(hypothesis.HealthCheck),
+    verbosity=hypothesis.Verbosity.quiet,
+)
+
+
+def _fixed_runs(bricks: Sequence[str]) -> Iterator[str]:
+    """Yield the shortest runs that expose common bugs, so that finding those does not depend on the seed."""
+    yield "write('/x', 300, True); power_loss()"
+    for brick in (None, *bricks):
+        yield f"write('/x', 300); fail_writes({brick!r}); pwrite('/x', 300, 0); heal()"
+    for brick in bricks:
+        yield f"write('/x', 300); write('/y', 300); disconnect({brick!r}); write('/x', 300); unlink('/y'); heal()"
+
+
+def _parse(machine: type[StackMachine], text: str) -> list[tuple[str, list[Any]]]:
+    """Return the rule and the arguments of each step of a replay."""
+    program = []
+    try:
+        for statement in ast.parse(text.strip()).body:
+            match statement:
+                case ast.Expr(ast.Call(ast.Name(name), args, [])) if callable(getattr(machine, name, None)):
+                    program.append((name, [ast.literal_eval(each) for each in args]))
+                case _:
+                    raise ValueError(f"{ast.unparse(statement)} is not a step")
+    except (SyntaxError, ValueError) as error:
+        raise ValueError(f"replay: {error}\nhint: write steps such as \"write('/x', 300); heal()\"") from None
+    return program
+
+
+def _replay(machine: StackMachine, program: Sequence[tuple[str, list[Any]]]) -> None:
+    def check_invariants() -> None:
+        for invariant in machine.invariants:
+            if all(holds(machine) for holds in invariant.preconditions):
+                invariant.function(machine)
+
+    try:
+        check_invariants()
+        for name, args in program:
+            getattr(machine, name)(*args)
+            check_invariants()
+    finally:
+        machine.teardown()
