@@ -15,7 +15,9 @@ nav:
           - guide/writing-translators.md
           - guide/block-transform.md
           - guide/replica-requirements.md
+          - guide/storage-backends.md
           - guide/testing-kit.md
+          - guide/state-machine.md
           - guide/crash-testing.md
       - Using a volume:
           - guide/python.md

@@ -3,6 +3,7 @@
     testing.check_conformance(lambda child: Meter("meter", [child]))        # the contract of every fop
     testing.check_in_mirror(lambda child: Meter("meter", [child]))          # in a mirror, through outages and heals
     testing.check_against_directory(lambda child: Meter("meter", [child]))  # random operations against a directory
+    testing.check_stack(MyStackMachine)                                     # your stack and invariants, by Hypothesis
     testing.check_faults(lambda bricks: Afr("mirror", bricks))              # one change under every fault schedule
     testing.check_consistency(lambda bricks: Afr("mirror", bricks))         # acknowledged writes survive faults
     testing.check_simulation(afr("mirror", brick("a"), brick("b")))         # a whole cluster, with many clients
@@ -12,6 +13,7 @@ Every check raises `CheckFailed`, and takes `examples`, `seed` and `replay`. Nam
 
 - `conformance`: the contract of each fop.
 - `in_mirror`: a translator as a leg of a mirror and above one. `restart` rebuilds a stack over its storage.
+- `machine`: a Hypothesis state machine for a whole stack.
 - `model`: differential testing against a plain directory.
 - `sweeps`: one replicated change under every fault schedule.
 - `simulation`: clients and disks under virtual time, and checks of their history.
@@ -48,6 +50,7 @@ if TYPE_CHECKING:
     from .conformance.check import ConformanceStats, check_conformance
     from .crash.check import CrashStats, check_crash_safety
     from .in_mirror import MirrorStats, check_in_mirror
+    from .machine import StackMachine, StackStats, check_stack
     from .model.runner import check_against_directory
     from .payloads import payload
     from .runtime.loop import run
@@ -84,6 +87,7 @@ _HOMES = {
     **dict.fromkeys(("ConformanceStats", "check_conformance"), ".conformance.check"),
     **dict.fromkeys(("CrashStats", "check_crash_safety"), ".crash.check"),
     **dict.fromkeys(("MirrorStats", "check_in_mirror"), ".in_mirror"),
+    **dict.fromkeys(("StackMachine", "StackStats", "check_stack"), ".machine"),
     "check_against_directory": ".model.runner",
     "payload": ".payloads",
     "run": ".runtime.loop",
@@ -128,6 +132,8 @@ __all__ = [
     "SimLivelock",
     "SimNetwork",
     "SimulationStats",
+    "StackMachine",
+    "StackStats",
     "Story",
     "Survived",
     "SweepReport",
@@ -146,6 +152,7 @@ __all__ = [
     "check_heal_faults",
     "check_in_mirror",
     "check_simulation",
+    "check_stack",
     "draw_delays",
     "draw_faults",
     "draw_workload",
