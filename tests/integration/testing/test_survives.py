@@ -238,7 +238,7 @@ def test_a_table_is_followed_through_an_open_file_and_the_line_is_that_of_the_pr
         survives(lambda folder: table.to_parquet(folder / "t.parquet"), check)
 
     def as_told(folder):
-        exec(re.search("`(.*)`", str(refused.value))[1], {"folder": folder, "table": table})
+        exec(re.search("`(.*)`", str(refused.value))[1], {"directory": folder, "table": table})
 
     for work in (as_told, lambda folder: table.to_csv(folder / "t.csv")):
         with pytest.raises(Broken) as caught:
