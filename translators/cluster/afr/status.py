@@ -394,8 +394,9 @@ class AfrStatus(Diagnosable):
                 yield Problem(Code.MAY_BE_NEWER, name, fact, first)
 
     async def _without_journal(self) -> AsyncIterator[Problem]:
+        """Yield the replicas that do not keep the journal, except in a volume that GlusterFS manages."""
         afr = self.afr
-        for child in sorted(afr.replicas.up) if len(afr.children) > 1 else ():
+        for child in sorted(afr.replicas.up) if afr.known_children and len(afr.children) > 1 else ():
             if await journal_support(afr.children[child], afr.replicas.own_call()) is not Support.FULL:
                 yield Problem("no-journal", afr.name, no_journal_warning(self._name(child)), impact=Impact.NOTICE)
 
