@@ -270,7 +270,7 @@ async def entered(graph: Graph, wait: float, brief: bool = False) -> AsyncIterat
     """Like `started`, but the volume may be down."""
     graph.options.one_shot = brief
     async with AsyncExitStack() as stack:
-        if bricks_of(graph):
+        if bricks_of(graph) or graph.is_reloadable:  # a reload may add the first local brick
             from .sharing.acquire import enter_or_attach
 
             graph = await enter_or_attach(stack, graph, wait, brief)

@@ -465,3 +465,17 @@ async def test_a_mirror_notices_that_a_server_has_switched_to_another_disk(spec,
             await server.reconfigure(brick.replace("directory b", "directory blank"))
             await until(lambda: vol.status().children[1].is_quarantined)
             assert await vol.read_bytes("/file") == b"data"
+
+
+async def test_the_first_local_brick_of_a_client_gets_a_control_socket(spec, tmp_path):
+    brick = "volume {0}\n type storage/posix\n option directory {0}\nend-volume\n"
+    async with volgraph.open(saved(brick.format("b") + SERVER.format(export="b"))) as server:
+        far = CLIENT.format(port=server.graph.top.port, export="b")
+        mirror = "volume m\n type cluster/afr\n subvolumes far\nend-volume\n"
+        async with volgraph.open(saved(far + mirror), reloadable=True) as vol:
+            await vol.write_bytes("/file", b"data")
+            await vol.reconfigure(saved(far + brick.format("a") + mirror.replace("far", "far a")))
+            await vol.heal(accept="a")
+            await until((tmp_path / "a/.glusterfs/volgraph.sock").exists)
+            assert (await anyio.to_thread.run_sync(command_process, "cat", "saved.vol:/file")).stdout == "data"
+    assert (tmp_path / "a/file").read_bytes() == b"data"
