@@ -379,7 +379,8 @@ async def _add_replica(folder: Path, server: Server, verdicts: Verdicts) -> None
         _typed(*options, command=name)
         line = [sys.executable, "-m", "volgraph", name, *options, *settings, SPEC.name]
         result = await anyio.run_process(line, cwd=folder, stderr=subprocess.STDOUT, check=False)
-        say(_indented("\n".join(os.fsdecode(result.stdout).splitlines()[-NAMES_SHOWN:])))
+        facts = [each for each in os.fsdecode(result.stdout).splitlines() if not each.startswith("hint:")]
+        say(_indented("\n".join(facts[-NAMES_SHOWN:])))
         verdicts.check(f"volgraph {name} has succeeded", [f"exit status {result.returncode}"] * bool(result.returncode))
 
     async with _staying(folder, server.port, "keep") as keeper, anyio.create_task_group() as tasks:
