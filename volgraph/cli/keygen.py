@@ -7,7 +7,8 @@ import errno
 import os
 from typing import Any
 
-from ..translators.common.encryption import new_key_file
+from volgraph.translators.common.encryption import new_key_file
+
 from .common import add_command, run
 
 

@@ -10,7 +10,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import command
-from volgraph.translators import Cipher, Client, Memory, Server
+from volgraph.translators import Afr, Cipher, Client, Memory, Server
 from volgraph.translators.base import Files
 from volgraph.translators.common.encryption import read_secret
 
@@ -109,3 +109,24 @@ async def test_two_clients_of_a_server_append_to_one_file(key, side):
         assert sorted((await two.read_bytes("/log")).splitlines()) == [b"first client"] * 20 + [b"second client"] * 20
         assert await two.read_bytes("/large") == large
         assert b"client" not in await Files(brick).read_bytes("/log")
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("side", ["client", "server"])
+async def test_verify_repairs_a_served_replica_that_was_cut(key, side):
+    def encrypted(child, where):
+        return Cipher("cipher", [child], key_file=str(key)) if side == where else child
+
+    brick, data = Memory("brick"), random.Random(0).randbytes(10000)
+    export = encrypted(brick, "server")
+    server = Server("server", [export], bind_address="127.0.0.1", listen_port=0, auth={export.name: "127.0.0.1"})
+    async with volgraph.open(server):
+        far = Client("far", remote_host="127.0.0.1", remote_port=server.port, remote_subvolume=export.name)
+        replica = encrypted(far, "client")
+        async with volgraph.open(Afr("mirror", [Memory("near"), replica]), wait=60) as vol:
+            await vol.write_bytes("/f", data)
+            await vol.fsync("/f")
+            await Files(brick).truncate("/f", 5000)
+
+            assert (await vol.heal(verify=True)).clean
+            assert await Files(replica).read_bytes("/f") == data

@@ -74,7 +74,7 @@ async def extents(top, fd, size):
 
 @pytest.mark.parametrize("kind", [Rotate, Reverse])
 def test_a_transform_keeps_every_contract(kind):
-    testing.check(lambda child: kind("transform", [child]))
+    testing.check_conformance(lambda child: kind("transform", [child]))
 
 
 @pytest.mark.parametrize("kind", [Rotate, Reverse])

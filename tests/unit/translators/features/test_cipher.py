@@ -59,7 +59,7 @@ def test_the_cipher_keeps_every_contract(secrets, disk, brick):
     def new_brick():
         return Memory("brick") if brick == "memory" else Posix("brick", directory=tempfile.mkdtemp(dir=disk))
 
-    testing.check(lambda child: Cipher("cipher", [child], **secrets["key"]), brick=new_brick)
+    testing.check_conformance(lambda child: Cipher("cipher", [child], **secrets["key"]), brick=new_brick)
 
 
 def test_the_cipher_uses_only_the_public_api_and_its_format():

@@ -12,9 +12,10 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.cases import soak
 from volgraph.graph import Call, Fd, Translator, fail
 from volgraph.graph.xdata import BASELINE_KEY, OUT_OF_BAND
-from volgraph.testing import run, simulated
+from volgraph.testing import check_conformance, check_in_mirror, run, simulated
 from volgraph.translators import Afr, Cipher, Memory, Posix
 from volgraph.translators.base import Files
 from volgraph.translators.common.baseline import BaselineState
@@ -30,6 +31,20 @@ LARGE = random.Random(1).randbytes((2 << 20) + 4096)
 def key(tmp_path):
     (tmp_path / "key").write_text("11" * 32)
     return str(tmp_path / "key")
+
+
+def test_the_kit_accepts_the_cipher_as_a_replica_and_above_a_mirror(key):
+    check_in_mirror(lambda child: Cipher("cipher", [child], key_file=key))
+
+
+@pytest.mark.parametrize("position", ["replica", soak("above")])
+def test_a_mirror_with_a_cipher_keeps_every_contract(key, position):
+    def stack(brick):
+        if position == "replica":
+            return Afr("mirror", [Cipher("cipher", [brick], key_file=key), Memory("plain")])
+        return Cipher("cipher", [Afr("mirror", [brick, Memory("second")])], key_file=key)
+
+    check_conformance(stack)
 
 
 # --- on disks ---------------------------------------------------------------------------------------------------------
