@@ -222,3 +222,9 @@ def test_write_behind_and_read_ahead_use_more_of_a_slow_link(tmp_path):
 
     for name in ("write, a server", "read, a server", "write, a local brick and a server"):
         assert 0 < shares[f"{name}, off"] < shares[f"{name}, active"] < 100
+
+
+def test_the_cipher_table_has_a_row_for_each_direction(tmp_path):
+    _, tables = quick_run(tmp_path, "features/cipher")
+
+    assert list(tables["features/cipher"]) == ["1 MiB writes", "1 MiB reads"]
