@@ -10,6 +10,8 @@ from volgraph.translators.base import PathStore
 
 @attrs.define(eq=False)
 class FsspecBrick(PathStore):
+    type_name = "storage/fsspec"
+
     url: str = option(text, help="the directory that holds the files")
 
     async def start(self):

@@ -1,0 +1,78 @@
+"""The bricks of docs/guide/storage-backends.md and examples/fsspec_brick.py work, alone and in a mirror."""
+
+import runpy
+import shutil
+import sys
+from functools import partial
+from itertools import count
+from types import ModuleType
+
+import pytest
+
+import volgraph
+from tests.support.commands import shell
+from tests.support.docs import code_blocks
+from tests.support.paths import ROOT
+from volgraph import testing
+from volgraph.translators import Afr, Posix
+
+BRICK, PROGRAM, OUTPUT, TESTS = (text for _, text in code_blocks("docs/guide/storage-backends.md"))
+FsspecBrick = runpy.run_path(str(ROOT / "examples/fsspec_brick.py"))["FsspecBrick"]
+
+
+def test_the_program_prints_what_is_shown(tmp_path):
+    (tmp_path / "sqlite_brick.py").write_text(BRICK)
+    (tmp_path / "mirror_to_sqlite.py").write_text(PROGRAM)
+
+    assert shell("python mirror_to_sqlite.py", tmp_path) == OUTPUT
+
+
+@pytest.mark.parametrize("examples", [1, pytest.param(10, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("check", [testing.check_conformance, testing.check_in_mirror])
+def test_the_pages_tests_pass(check, examples, tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "sqlite_brick", ModuleType("sqlite_brick"))
+    unsynced = BRICK.replace('db.execute("CREATE', 'db.execute("PRAGMA synchronous=OFF").execute("CREATE')  # for speed
+    exec(unsynced, vars(sys.modules["sqlite_brick"]))
+    names = {"__name__": "test_sqlite_brick"}
+    exec(TESTS, names)
+
+    names["test_brick"](partial(check, examples=examples), tmp_path)
+
+
+def test_the_fsspec_brick_keeps_the_contracts(tmp_path):
+    numbers = count()
+
+    testing.check_conformance(brick=lambda: FsspecBrick("url", url=f"memory://{tmp_path}/{next(numbers)}"))
+
+
+def test_the_fsspec_brick_stores_plain_files_and_restores_a_lost_disk(tmp_path):
+    disk, store = tmp_path / "disk", tmp_path / "my store"
+    disk.mkdir()
+
+    def mirror():
+        bricks = [Posix("disk", directory=str(disk)), FsspecBrick("url", url=f"file://{store}/")]
+        return volgraph.open_sync(Afr("mirror", bricks))
+
+    with mirror() as vol:
+        vol.mkdir("/d")
+        vol.write_bytes("/d/café [1]*.txt", b"kept")
+        vol.write_bytes("/gone", b"gone")
+    store.rename(tmp_path / "moved")
+    store.write_text("no directory")
+    with mirror() as vol:
+        vol.rename("/d", "/e")
+        vol.unlink("/gone")
+    store.unlink()
+    (tmp_path / "moved").rename(store)
+    with mirror() as vol:
+        assert vol.heal().clean
+    assert {str(path.relative_to(store)): path.read_bytes() for path in store.glob("[!.]*/*")} == {
+        "e/café [1]*.txt": b"kept"
+    }
+    assert not (store / "gone").exists()
+
+    shutil.rmtree(disk)
+    disk.mkdir()
+    with mirror() as vol:
+        assert vol.heal(accept="disk").clean
+    assert (disk / "e/café [1]*.txt").read_bytes() == b"kept"

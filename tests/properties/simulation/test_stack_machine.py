@@ -1,0 +1,151 @@
+"""`StackMachine` passes correct stacks, finds planted bugs with any seed, and shrinks and replays failures."""
+
+import errno
+import subprocess
+import sys
+
+import anyio
+import pytest
+from hypothesis.stateful import invariant
+
+from tests.support.kit.machines import (
+    Inverted,
+    NoSync,
+    SwallowsErrors,
+    above,
+    heals_from_the_wrong_source,
+    machine_of,
+    mirror,
+    on_legs,
+)
+from volgraph import Translator
+from volgraph.graph import fail
+from volgraph.testing import CheckFailed, check_stack
+from volgraph.translators import Afr, Unify
+
+OneBrick = machine_of(lambda bricks: bricks[0], "a")
+CORRECT = {
+    "two replicas": machine_of(mirror),
+    "three replicas": machine_of(mirror, "abc"),
+    "nested": machine_of(lambda bricks: Afr("top", [Afr("left", bricks[:2]), Afr("right", bricks[2:])]), "abcd"),
+    "plugin above": machine_of(above(Inverted)),
+    "plugin on one leg": machine_of(on_legs(Inverted, "b")),
+    "pool": machine_of(lambda bricks: Unify("pool", bricks[1:], namespace=bricks[0]), "abc"),
+}
+
+
+def failure(machine, **arguments):
+    """Return the failure of a search, after checking that it replays."""
+    with pytest.raises(CheckFailed) as caught:
+        check_stack(machine, **arguments)
+    with pytest.raises(CheckFailed) as replayed:
+        check_stack(machine, replay=caught.value.replay)
+    assert replayed.value.report == caught.value.report
+    return caught.value
+
+
+@pytest.mark.parametrize("examples", [3, pytest.param(1000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("name", CORRECT)
+def test_a_correct_stack_passes(name, examples):
+    checked = check_stack(CORRECT[name], examples=examples, seed=len(name))
+
+    assert checked.examples > examples
+    assert checked.acknowledged > checked.examples
+
+
+def test_an_unsynced_file_may_become_a_conflict():
+    steps = "write('/y', 1); disconnect('a'); write('/y', 70000); heal(); power_loss(); write('/y', 1)"
+
+    assert check_stack(CORRECT["two replicas"], replay=steps).examples == 1
+
+
+# A single random example must suffice, so that no seed is lucky.
+
+
+@pytest.mark.parametrize("stack", [above(NoSync), on_legs(NoSync, "ab"), on_legs(NoSync, "a"), on_legs(NoSync, "b")])
+def test_a_no_op_fsync_is_found(stack):
+    assert failure(machine_of(stack), examples=1).report.startswith("fsync-durable:")
+
+
+@pytest.mark.parametrize("stack", [above(SwallowsErrors), *(on_legs(SwallowsErrors, name) for name in "abc")])
+def test_a_swallowed_write_error_is_found(stack):
+    assert "fail_writes" in failure(machine_of(stack, "abc"), examples=1).replay
+
+
+@pytest.mark.parametrize("name", ["two replicas", "three replicas", "nested"])
+def test_a_heal_from_the_wrong_source_is_found(name):
+    with heals_from_the_wrong_source():
+        assert failure(CORRECT[name], examples=1).replay.endswith("heal()")
+
+
+def test_a_failure_of_the_users_invariant_shrinks():
+    class NeverTruncated(OneBrick):
+        @invariant()
+        def not_truncated(self):
+            assert "truncate" not in [step.rule for step in self.acknowledged], "truncated"
+
+    found = failure(NeverTruncated)
+
+    assert found.report.startswith("AssertionError: truncated (test_stack_machine.py:")
+    assert found.replay.count(";") == 1
+
+
+def test_invariants_see_the_model_the_operations_and_the_bricks():
+    machine = CORRECT["plugin on one leg"]()
+    machine.write("/x", 3, sync=True)
+    machine.disconnect("a")
+    machine.rename("/x", "/y")
+    machine.fail_writes()
+    machine.append("/d/z", 1)
+    a, b = machine.bricks.values()
+
+    assert (machine.model, machine.durable) == ({"/x": None, "/y": b"\1\2\3"}, set())
+    assert [str(step) for step in machine.acknowledged] == ["write('/x', 3, True)", "rename('/x', '/y')"]
+    assert (a.online, a.files, b.files["/y"]) == (False, {"/x": b"\1\2\3"}, b"\xff\xfe\xfd")
+    assert any(b.xattrs["/"]["trusted.afr.a"])
+    machine.teardown()
+
+
+def test_a_lost_reply_fails_a_change_that_took_effect():
+    machine = OneBrick()
+    machine.write("/x", 3)
+    machine.lose_reply("a")
+    machine.unlink("/x")
+
+    assert ("/x" in machine.model, machine.bricks["a"].files) == (False, {})
+    machine.teardown()
+
+
+def test_an_error_without_a_fault_must_be_allowed():
+    class Full(Translator):
+        async def writev(self, *args):
+            raise fail(errno.EDQUOT)
+
+    machine = machine_of(above(Full))
+    assert failure(machine).report.startswith("available:")
+
+    machine.allowed_errors = [errno.EDQUOT]
+    assert check_stack(machine, replay="write('/x', 1)").acknowledged == 0
+
+
+def test_a_hang_is_reported():
+    class Stuck(Translator):
+        async def unlink(self, *args):
+            await anyio.sleep_forever()
+
+    assert failure(machine_of(above(Stuck))).report.startswith("bounded-time:")
+
+
+@pytest.mark.parametrize("text", ["write(", "fly()", "import os", "write(open('/x'))"])
+def test_a_replay_consists_of_steps(text):
+    with pytest.raises(ValueError, match="replay: "):
+        check_stack(OneBrick, replay=text)
+
+
+def test_only_the_machine_needs_hypothesis():
+    program = (
+        "import sys; sys.modules['hypothesis'] = None; from volgraph import testing; testing.run; testing.check_stack"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+
+    assert "check_stack needs hypothesis" in done.stderr
