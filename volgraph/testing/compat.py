@@ -243,7 +243,7 @@ def _run_sweep(
     report.violations = [
         _Violation(each.invariant, each.wrong, each.fates, each.moments, name) for each in report.violations
     ]
-    fields = {field.alias: getattr(report, field.name) for field in attrs.fields(SweepReport)} | {
+    fields: dict[str, Any] = {str(field.alias): getattr(report, field.name) for field in attrs.fields(SweepReport)} | {
         "search": name,
         "broken": {IDS[each]: count for each, count in report.broken.items()},
         "violations": [attrs.evolve(each, invariant=IDS[each.invariant]) for each in report.violations],

@@ -243,7 +243,7 @@ def test_a_mistake_in_the_factory_is_told_once() -> None:
     for verb in (check, like_a_directory, sweep):
         with pytest.raises(TypeError, match="the factory must return a translator, not None"):
             verb(lambda child: None)  # type: ignore[operator]
-    with pytest.raises(TypeError, match="'writev' is no operation: take WRITEV"):
+    with pytest.raises(TypeError, match="'writev' is not an operation: use WRITEV"):
         sweep(lambda disks: disks[0], "writev")  # type: ignore[arg-type]
 
 
