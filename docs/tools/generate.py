@@ -85,6 +85,7 @@ EXIT_CONDITIONS = {
         "nothing is left to do",
         "something is pending, in conflict, failed or offline, or if `--accept` or `--forget` is refused",
     ),
+    "reload": ("every process runs the edited spec", "one refused it and keeps its old spec, or none is running"),
     "restore": ("everything was restored", "something was not restored"),
     "drain": ("the disk is empty, or `--undo` succeeded", "files remain on it"),
     "balance": ("every selected file was moved", "one could not be"),

@@ -197,7 +197,8 @@ async def keeping(args: argparse.Namespace, graph: Graph, monitor: Monitor | Non
     from ..sharing.acquire import owned
 
     async with AsyncExitStack() as stack:
-        monitor = monitor or await stack.enter_async_context(monitored(_plan(args), graph.seams))
+        if monitor is None:
+            monitor = await stack.enter_async_context(monitored(_plan(args), graph.seams))
         async with owned(graph, getattr(args, "wait", WAIT_SECONDS)):
             _announce(monitor)
             async with kept(graph, _plan(args), monitor), accepting_reloads(graph):
