@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import os
+import struct
 from collections.abc import Awaitable, Iterable
 from functools import partial
 from typing import Any
@@ -119,7 +120,8 @@ async def the_journal_of_a_healed_replica_is_deleted(bench: FopBench) -> None:
         await blame(bench.top, directory, REMOVED, other, **{MARK: MISSED_ENTRY, OTHER_MARK: MISSED_ENTRY})
     await bench.top.removexattr(internal(MISSED_KEY, part_of(requested, TAG)), ROOT_LOC, MISSED_KEY)
     await expect(bench.top, requested, [other], "the journal after removexattr")
-    await bench.top.xattrop(Call(pid=INTERNAL_PID), Loc(cleared), ADD, {MARK: array(0, 0, -1)})
+    counters = struct.unpack(">III", (await stored(bench, cleared))[MARK])  # a server may have raised more than one
+    await bench.top.xattrop(Call(pid=INTERNAL_PID), Loc(cleared), ADD, {MARK: array(*(-each for each in counters))})
     await expect(bench.top, cleared, [other], "the journal after the counters were cleared")
 
 
