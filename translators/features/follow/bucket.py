@@ -160,7 +160,8 @@ ERRNOS = {
     "PermissionDeniedError": errno.EACCES,
     "UnauthenticatedError": errno.EACCES,
 }
-"""The errno for each of obstore's exceptions, by class name. Any other is EIO."""
+"""The errno for each of obstore's exceptions, by class name. Any other is EINVAL for the statuses 400 and 500,
+by which servers reject a key, and EIO otherwise."""
 
 
 def _as_oserror(error: Exception, secrets: Sequence[str]) -> OSError:
@@ -175,8 +176,8 @@ def _as_oserror(error: Exception, secrets: Sequence[str]) -> OSError:
         summary = status[1].strip() + (f" ({code[1]})" if code else "")
     else:
         summary = "".join(causes[-1]) if causes else re.sub(r"\?\S+", "", text.partition("\n")[0])[:200]
-    number = ERRNOS.get(type(error).__name__, errno.EIO)
-    return OSError(errno.EINVAL if number == errno.EIO and summary.startswith("400") else number, summary)
+    is_rejected = status is not None and status[1].startswith(("400", "500"))
+    return OSError(ERRNOS.get(type(error).__name__, errno.EINVAL if is_rejected else errno.EIO), summary)
 
 
 class _Pipe:
@@ -299,7 +300,7 @@ class BucketTarget(Target):
         try:
             return _etag(await reply)
         except OSError as error:
-            if error.errno in (errno.EINVAL, errno.EEXIST):  # as for a key that the server also has as a directory
+            if error.errno in (errno.EINVAL, errno.EEXIST, errno.EACCES):  # as for a key that was a directory
                 raise KeyRefused(error.errno, error.strerror, key) from None
             raise
 

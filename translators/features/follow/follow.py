@@ -159,7 +159,7 @@ class Follow(Translator):
 
     async def start(self) -> None:
         self._follower = Follower(self, self.open_target(), self._changes, self._settings())
-        if not self.graph.options.one_shot:
+        if not (self.graph.options.one_shot or self.graph.options.dry_run):
             self.tasks.start_daemon(self._follow(self._follower))
 
     async def _follow(self, follower: Follower) -> None:

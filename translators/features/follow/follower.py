@@ -221,13 +221,13 @@ class Follower(Following, Diagnosable):
     # --- status -------------------------------------------------------------------------------------------------------
 
     async def investigate(self) -> Sequence[Problem]:
-        """Scan, so that `lag` is current. This never contacts the target."""
+        """Scan, so that `lag` is current, and return a failure that needs the operator. The target is not asked."""
         if self._child.state is State.UP and not self._turn.locked():
             with anyio.move_on_after(MEASURE_SECONDS), suppress(sqlite3.Error):
                 async with self._turn:
                     await self._load_summary()
                     await self._sender.survey()
-        return ()
+        return [problem for problem in self._failure() if problem.impact is not Impact.NOTICE]
 
     def lag(self) -> Lag:
         catalog, summary, scanner = self._catalog, self._summary or Summary(), self._sender.scanner
@@ -246,19 +246,20 @@ class Follower(Following, Diagnosable):
 
     def diagnose(self) -> Sequence[Problem]:
         name, summary, lag = self._node.name, self._summary or Summary(), self.lag()
-        problems = []
-        if summary.error:
-            remedies = (*(self._remedies or [RESTORE] * (summary.cause == NOT_OWNER)), RETRY)
-            impact = Impact.DEGRADED if summary.cause else Impact.NOTICE
-            problems.append(
-                Problem(summary.cause or "not-sent", name, self._failure_text(summary.error), remedies, impact)
-            )
+        problems = list(self._failure())
         if lag.seconds > self._settings.max_lag:
             message = f"{name} is {lag_text(lag)}, more than its max-lag of {duration(self._settings.max_lag)}"
             problems.append(Problem("lagging", name, message, () if summary.error else (SEND,)))
         for obstacle in self._obstacles() if self._sender.is_loaded else filter(None, [summary.note]):
             problems.append(Problem("held-back", name, f"{name} {obstacle}", impact=Impact.NOTICE))
         return problems
+
+    def _failure(self) -> Iterator[Problem]:
+        """Yield the failure of the last round. One that time may cure is only a notice, until the lag is too long."""
+        if (summary := self._summary) is not None and summary.error:
+            remedies = self._remedies or [RESTORE] * (summary.cause == NOT_OWNER) or [RETRY]
+            code, impact = summary.cause or "not-sent", Impact.DEGRADED if summary.cause else Impact.NOTICE
+            yield Problem(code, self._node.name, self._failure_text(summary.error), tuple(remedies), impact)
 
     def _failure_text(self, error: str) -> str:
         location = self._settings.location
@@ -292,7 +293,7 @@ class Follower(Following, Diagnosable):
             report.healed.append(self._item(b"", f"and {report.unlisted:,} more"))
             report.unlisted = 0
         if summary.error:
-            report.failed.append(self._item(b"", one_line(summary.error, self._remedies)))
+            report.failed.append(self._item(b"", summary.error))
         report.pending += [self._item(each.path, each.reason) for each in islice(self._catalog.skipped(), LISTED_MAX)]
         held = islice(self._catalog.todos(Lane.REMOVED), LISTED_MAX if self._sender.doubt else 0)
         report.pending += [self._item(each.path, f"not deleted: {self._sender.doubt}") for each in held]

@@ -113,6 +113,7 @@ class Sender:
         """The stamp at the start of the last scan. A removal that is older has been confirmed by that scan."""
         self._must_commit = self._is_committing = False
         self._was_obstructed = False
+        self._delete_error: OSError | None = None
         self._compared_bytes = 0
         self._busy: set[bytes] = set()
         """The paths that are being uploaded, copied or deleted."""
@@ -177,10 +178,12 @@ class Sender:
         if not self.is_loaded:
             await self._load(verify)
             await self.survey()
-        self._was_obstructed = False
+        self._was_obstructed, self._delete_error = False, None
         await self._send_all(retry)
         if self._was_obstructed:  # a file has become a directory or the reverse, and the old one is deleted now
             await self._send_all(retry=True)
+        if self._delete_error is not None:
+            raise self._delete_error
 
     async def _send_all(self, retry: bool) -> None:
         async for todo in paced(self._catalog.skipped() if retry else ()):
@@ -331,10 +334,17 @@ class Sender:
             await self._store.commit(may_snapshot=not self.doubt)
             self._is_committing = False
         garbage = self._catalog.garbage()
-        while not self.doubt and (batch := list(islice(garbage, DELETE_BATCH))):
-            await self._delete([(key, is_ours) for key, stamp, is_ours in batch if stamp < unused_until])
-        if not self.doubt:
-            await self._store.delete_old_segments()
+        try:
+            while self._may_delete and (batch := list(islice(garbage, DELETE_BATCH))):
+                await self._delete([(key, is_ours) for key, stamp, is_ours in batch if stamp < unused_until])
+            if self._may_delete:
+                await self._store.delete_old_segments()
+        except OSError as error:  # a target that refuses deletions must still get the uploads
+            self._delete_error = OSError(error.errno, f"a deletion failed: {reason_of(error)}")
+
+    @property
+    def _may_delete(self) -> bool:
+        return not self.doubt and self._delete_error is None
 
     async def _delete(self, candidates: Sequence[tuple[str, bool]]) -> None:
         catalog, keys = self._catalog, list[str]()
@@ -354,8 +364,9 @@ class Sender:
             with self._reserved(*map(bytes_of, keys)):
                 for key in keys:
                     catalog.drop_garbage(key)
-                    catalog.set_object(key, None)
                 await self._target.delete(keys)
+                for key in keys:
+                    catalog.set_object(key, None)
 
     def _is_dispensable(self, key: str) -> bool:
         """An object that is not in the index may still be the only version of a file that waits for its upload."""

@@ -384,6 +384,22 @@ async def test_a_directory_that_moves_during_a_scan_is_not_deleted():
         assert await site.files() == {"a/moved/f": b"x"}
 
 
+async def test_a_target_that_refuses_deletions_still_gets_the_uploads():
+    async def refuse(keys):
+        raise fail(errno.EACCES)
+
+    site = Site()
+    site.bucket.delete = refuse
+    async with site.open() as volume:
+        await volume.write_bytes("/old", b"x")
+        await heal(volume)
+        await volume.unlink("/old")
+        await volume.write_bytes("/new", b"y")
+
+        assert (await volume.heal()).failed
+        assert await site.files() == {"old": b"x", "new": b"y"}
+
+
 async def test_foreign_objects_stay_and_damaged_ones_are_sent_again():
     site = Site()
     async with site.open() as volume:
