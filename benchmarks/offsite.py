@@ -1,0 +1,241 @@
+"""An off-site copy 60 ms away: what it costs the writer, how fast it catches up, and how many requests it takes.
+
+The distance is a relay on loopback, in a process of its own: `python -m benchmarks.offsite NEAR FAR`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
+from importlib.util import find_spec
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import anyio
+
+import volgraph
+from benchmarks.measure import FULL, Case, Scale, Series, by_turns
+from benchmarks.tables import Row, Table, at_most
+from tests.support import seaweedfs
+from tests.support.follow import NEVER, Site
+from tests.support.mirrors import disk_mirror
+from tests.support.waiting import until, wait_until
+from volgraph import Translator
+from volgraph.translators import Client, Follow, Memory
+
+ROUND_TRIP_SECONDS = 0.06
+WRITER_BOUND, CATCH_UP_BOUND = 1.15, 1.5
+FILES, FILE_BYTES, DIRECTORIES = 2000, 4096, 20
+TURNS = 2
+
+SERVED = """\
+volume far
+  type storage/posix
+  option directory {brick}
+end-volume
+volume server
+  type protocol/server
+  option transport.socket.bind-address 127.0.0.1
+  option transport.socket.listen-port {port}
+  option auth.addr.far.allow 127.0.0.1
+  subvolumes far
+end-volume
+"""
+
+
+async def offsite(scale: Scale) -> Table:
+    files = FILES if scale == FULL else DIRECTORIES
+    with TemporaryDirectory(prefix="volgraph-bench-") as name:
+        folder = Path(name)
+        rows = [*await writers(scale, folder), *await catching_up(folder, files, scale == FULL), *await requests()]
+    return Table("offsite", "a local mirror with a copy that is 60 ms away (wall time)", "wall", rows)
+
+
+# --- the far side -----------------------------------------------------------------------------------------------------
+
+
+def new_directory(folder: Path) -> Path:
+    (made := folder / os.urandom(4).hex()).mkdir()
+    return made
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return int(probe.getsockname()[1])
+
+
+@contextmanager
+def listening(port: int, *command: object) -> Iterator[None]:
+    def accepts() -> bool:
+        with socket.socket() as probe:
+            return not probe.connect_ex(("127.0.0.1", port))
+
+    quiet = subprocess.DEVNULL
+    with subprocess.Popen([*map(str, command)], stdin=quiet, stdout=quiet, stderr=quiet) as process:
+        try:
+            wait_until(accepts, f"port {port}")
+            yield
+        finally:
+            process.kill()
+
+
+@contextmanager
+def far_away(port: int) -> Iterator[int]:
+    """Yield a port that leads to `port` with a delay."""
+    near = free_port()
+    with listening(near, sys.executable, "-m", "benchmarks.offsite", near, port):
+        yield near
+
+
+@contextmanager
+def far_server(folder: Path) -> Iterator[Translator]:
+    port, brick = free_port(), new_directory(folder)
+    (spec := brick.with_suffix(".vol")).write_text(SERVED.format(port=port, brick=brick))
+    with listening(port, sys.executable, "-m", "volgraph", "serve", spec), far_away(port) as near:
+        yield Client("far", remote_host="127.0.0.1", remote_port=near, remote_subvolume="far")
+
+
+async def relay(near: int, far: int) -> None:
+    async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        loop = asyncio.get_running_loop()
+        queue = asyncio.Queue[tuple[float, bytes]]()
+
+        async def deliver() -> None:
+            while (item := await queue.get())[1]:
+                await asyncio.sleep(item[0] - loop.time())
+                writer.write(item[1])
+            writer.close()
+
+        delivery = asyncio.create_task(deliver())
+        with suppress(OSError):
+            while data := await reader.read(1 << 20):
+                queue.put_nowait((loop.time() + ROUND_TRIP_SECONDS / 2, data))
+        queue.put_nowait((0, b""))
+        await delivery
+
+    async def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        far_reader, far_writer = await asyncio.open_connection("127.0.0.1", far)
+        await asyncio.gather(pass_on(reader, far_writer), pass_on(far_reader, writer))
+
+    await (await asyncio.start_server(connected, "127.0.0.1", near)).serve_forever()
+
+
+# --- the rows ---------------------------------------------------------------------------------------------------------
+
+
+def mirror(folder: Path) -> Translator:
+    top: Translator = disk_mirror(new_directory(folder), new_directory(folder))
+    return top
+
+
+async def writers(scale: Scale, folder: Path) -> list[Row]:
+    """The best turn shows the cost of the hook. Rounds share the writer's event loop, and may slow the others."""
+    data, numbers, rows = bytes(FILE_BYTES), count(), []
+
+    def writing(volume: volgraph.Volume, name: Callable[[], str]) -> Case:
+        async def run(calls: int) -> None:
+            for _ in range(calls):
+                await volume.write_bytes(name(), data)
+
+        return Case(run)
+
+    with far_server(folder) as far:
+        async with AsyncExitStack() as stack:
+            tops = Follow("offsite", [mirror(folder)], target=far), mirror(folder)
+            volumes = [await stack.enter_async_context(volgraph.open(top)) for top in tops]
+            names = {"create": lambda: f"/{next(numbers)}", "overwrite": lambda: "/file"}
+            for title, name in names.items():
+                ours, peer = await by_turns(scale.fewer(10), [writing(volume, name) for volume in volumes])
+                rows.append(at_most(WRITER_BOUND, "wall", f"{title} 4 KiB", ours, "no target", peer))
+    return rows
+
+
+async def timed(series: Series, work: Awaitable[object]) -> None:
+    wall, cpu = time.perf_counter(), time.process_time()
+    await work
+    series.add(time.perf_counter() - wall, time.process_time() - cpu)
+
+
+async def catch_up(series: Series, folder: Path, source: Path, **options: object) -> None:
+    async with volgraph.open(Follow("offsite", [mirror(folder)], delay=NEVER, **options)) as volume:  # type: ignore[arg-type]
+        assert (await volume.heal()).clean
+        await volume.copy_in(source, "/files")
+        await timed(series, volume.heal())
+        assert (lag := (await volume.health()).tree.lag) is not None
+        assert lag.in_sync
+
+
+async def catching_up(folder: Path, files: int, is_full: bool) -> list[Row]:
+    source = new_directory(folder)
+    for number in range(files):
+        (source / str(number % DIRECTORIES)).mkdir(exist_ok=True)
+        (source / str(number % DIRECTORIES) / str(number)).write_bytes(os.urandom(FILE_BYTES))
+    to_server, to_bucket = (f"catching up on {files:,} files, to {where}" for where in ("a server", "a bucket"))
+    missing = seaweedfs.missing_programs() or ("" if find_spec("obstore") else "obstore")
+    bucket = Row(to_bucket, not_run=missing or "only in a full run")
+    return [
+        await beside_rsync(to_server, folder, source, TURNS if is_full else 1),
+        await beside_rclone(to_bucket, folder, source) if is_full and not missing else bucket,
+    ]
+
+
+async def beside_rsync(title: str, folder: Path, source: Path, turns: int) -> Row:
+    """rsync runs without `--fsync`, whereas every file that volgraph sends is durable before it gets its name."""
+    ours, peer = Series(), Series()
+    for _ in range(turns):
+        with far_server(folder) as far:
+            await catch_up(ours, folder, source, target=far)
+        if shutil.which("rsync") is None:
+            return Row(title, ours, not_run="rsync")
+        port, module = free_port(), new_directory(folder)
+        settings = f"use chroot = no\n[far]\npath = {module}\nread only = no\n" + "uid = 0\ngid = 0\n" * (
+            not os.geteuid()
+        )
+        (config := module.with_suffix(".conf")).write_text(settings)
+        daemon = ("rsync", "--daemon", "--no-detach", "--address=127.0.0.1", f"--port={port}", f"--config={config}")
+        with listening(port, *daemon), far_away(port) as near:
+            await timed(peer, anyio.run_process(["rsync", "-a", f"{source}/", f"rsync://127.0.0.1:{near}/far/"]))
+    return at_most(CATCH_UP_BOUND, "wall", title, ours, "rsync -a", peer)
+
+
+async def beside_rclone(title: str, folder: Path, source: Path) -> Row:
+    """rclone gets as many concurrent transfers as volgraph uses, four times its default."""
+    ours, peer = Series(), Series()
+    with ExitStack() as stack:
+        server = stack.enter_context(seaweedfs.running_server(new_directory(folder)))
+        server = server._replace(port=stack.enter_context(far_away(server.port)))
+        await catch_up(ours, folder, source, **server.options("ours"))
+        sync = ("sync", "--transfers=16", source, f"s3:{seaweedfs.BUCKET}/peer")
+        await timed(peer, anyio.to_thread.run_sync(server.rclone, *sync))
+    return at_most(CATCH_UP_BOUND, "wall", title, ours, "rclone sync", peer)
+
+
+async def requests() -> list[Row]:
+    site, rows = Site(), []
+    async with volgraph.open(site.follow(Memory("m"), delay=0, scan_interval=1)) as volume:
+        await volume.heal()
+        wanted = {"one new small file": {"list": 1, "put": 1, "create": 1}, "an idle volume, with full scans": {}}
+        for title, expected in wanted.items():
+            site.link.requests.clear()
+            if expected:
+                await volume.write_bytes("/file", b"x")
+                await until(lambda: "create" in site.link.requests)
+            await anyio.sleep(1.5)
+            found = dict(site.link.requests)
+            names = {"list": "LIST", "put": "PUT", "create": "index PUT"}
+            figure = ", ".join(f"{number} {names.get(kind, kind)}" for kind, number in found.items()) or "none"
+            bound = "1 PUT and the index" if expected else "none"
+            rows.append(Row(f"requests for {title}", figure=figure, bound=bound, met=found == expected))
+    return rows
+
+
+if __name__ == "__main__":
+    asyncio.run(relay(int(sys.argv[1]), int(sys.argv[2])))

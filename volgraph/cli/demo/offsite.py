@@ -1,0 +1,147 @@
+"""`volgraph demo --offsite`: a local mirror loses both disks, and is restored from its encrypted off-site copy.
+
+The demo runs the same commands as a user would. Each `ok` line is a real check; the exit status is 1 if any fails.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+import tempfile
+from importlib.util import find_spec
+from pathlib import Path
+
+import anyio
+
+from volgraph.translators.common.encryption import new_key_file
+
+from ..common import UsageError
+from .mirror import Verdicts, say, step
+
+FILES = 40
+LINES_SHOWN = 8
+
+ABOUT = """\
+The directories `a` and `b` stand for two disks of a mirror. `far` stands for a disk in another building; in its place
+the spec could name a server or an S3 bucket. The disks stay plain, and the copy is encrypted.
+Everything happens in a temporary directory. Each line that says `ok` has been checked."""
+
+BRICK = "volume {0}\n  type storage/posix\n  option directory {0}\nend-volume\n"
+MIRROR = "volume mirror\n  type cluster/afr\n  subvolumes a b\nend-volume\n"
+FOLLOW = """\
+volume offsite
+  type features/follow
+  option target far
+  option key-file key
+  subvolumes mirror
+end-volume
+"""
+
+
+async def demo_offsite() -> int:
+    """Run the demo in a temporary directory, which is removed afterwards. Return the exit status."""
+    if find_spec("cryptography") is None:
+        raise UsageError("demo --offsite needs the package cryptography", "run: pip install 'volgraph[cipher]'")
+    folder = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
+    try:
+        return await Demo(folder).run()
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+class Demo:
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._verdicts = Verdicts()
+
+    async def run(self) -> int:
+        say(ABOUT)
+        await self._write()
+        await self._send()
+        await self._lose_both_disks()
+        await self._restore()
+        return self._verdicts.conclude("`volgraph explain follow`")
+
+    # --- the scenes ---------------------------------------------------------------------------------------------------
+
+    async def _write(self) -> None:
+        step(f"Copy {FILES} files into the mirror: the writer does not wait for the target")
+        for name in ("a", "b", "far", "letters/drafts"):
+            (self._folder / name).mkdir(parents=True)
+        for number in range(FILES):
+            letter = self._folder / f"letters/letter-{number}.txt"
+            letter.write_bytes(b"Dear reader, " + os.urandom(25_000).hex().encode())
+            letter.chmod(0o600 if number % 2 else 0o644)
+        (self._folder / "letters/latest").symlink_to("letter-0.txt")
+        (self._folder / "key").touch(0o600)
+        (self._folder / "key").write_bytes(new_key_file())
+        (self._folder / "home.vol").write_text("".join(map(BRICK.format, ("a", "b", "far"))) + MIRROR + FOLLOW)
+        for line in FOLLOW.splitlines():
+            say(f"     {line}")
+        await self._volgraph("cp", "-r", "letters", "home.vol:/")
+        await self._volgraph("status", "home.vol")
+        await self._check_lag("status counts them as lag", in_sync=False)
+
+    async def _send(self) -> None:
+        step("Send the changes; `keep`, `mount` and `serve` would do that continuously")
+        await self._volgraph("heal", "home.vol")
+        await self._volgraph("status", "home.vol")
+        await self._check_lag("the copy is in sync", in_sync=True)
+        stored = [path for path in (self._folder / "far").rglob("*") if path.is_file()]
+        leaks = [path.name for path in stored if "letter" in path.name or b"Dear reader" in path.read_bytes()]
+        self._verdicts.check("the target shows no name and no text", leaks if stored else ["it is empty"])
+
+    async def _lose_both_disks(self) -> None:
+        step("Both disks are destroyed, and replaced with empty ones")
+        for name in ("a", "b"):
+            shutil.rmtree(self._folder / name)
+            (self._folder / name).mkdir()
+        before = _tree(self._folder / "far/.volgraph")
+        await self._volgraph("heal", "home.vol", fails=True)
+        self._compare("the empty volume has changed nothing there", before, _tree(self._folder / "far/.volgraph"))
+
+    async def _restore(self) -> None:
+        step("Restore everything, with only the spec and the key")
+        await self._volgraph("restore", "home.vol")
+        for name in ("a", "b"):
+            claim = f"{name} has every file, mode, time, symlink and empty directory"
+            self._compare(claim, _tree(self._folder / "letters"), _tree(self._folder / name / "letters"))
+        await self._volgraph("heal", "home.vol", shown=False)
+        await self._check_lag("the copy follows the new disks", in_sync=True)
+
+    # --- helpers ------------------------------------------------------------------------------------------------------
+
+    async def _run(self, *words: str) -> tuple[int, str]:
+        ran = await anyio.run_process([sys.executable, "-m", "volgraph", *words], cwd=self._folder, check=False)
+        return ran.returncode, (ran.stdout or ran.stderr).decode(errors="replace")
+
+    async def _volgraph(self, *words: str, shown: bool = True, fails: bool = False) -> None:
+        """Run a volgraph command and show its output."""
+        say(f"   $ volgraph {' '.join(words)}")
+        status, output = await self._run(*words)
+        lines = [line for line in output.splitlines() if line]
+        for line in (lines if len(lines) <= LINES_SHOWN else [*lines[:3], "...", lines[-1]]) if shown else ():
+            say(f"     {line}")
+        if bool(status) is not fails:
+            self._verdicts.check(f"volgraph {words[0]} {'fails' if fails else 'succeeds'}", lines or ["it does not"])
+
+    async def _check_lag(self, claim: str, in_sync: bool) -> None:
+        status, output = await self._run("status", "--format", "json", "home.vol")
+        lag = {} if status else json.loads(output)["lag"]
+        self._verdicts.check(claim, [] if lag and lag["in_sync"] is in_sync is (not lag["bytes"]) else [str(lag)])
+
+    def _compare(self, claim: str, expected: dict[str, object], found: dict[str, object]) -> None:
+        self._verdicts.check(
+            claim, sorted(name for name in {*expected, *found} if expected.get(name) != found.get(name))
+        )
+
+
+def _tree(top: Path) -> dict[str, object]:
+    """Return the mode, the mtime in seconds and the contents of everything below a directory."""
+    found = dict[str, object]()
+    for path in top.rglob("*"):
+        contents = os.readlink(path) if path.is_symlink() else path.read_bytes() if path.is_file() else None
+        found[str(path.relative_to(top))] = path.lstat().st_mode, int(path.lstat().st_mtime), contents
+    return found
