@@ -193,7 +193,7 @@ def test_a_quorum_that_is_right_is_clean_and_the_search_tells_what_it_met(scenes
 
     assert str(hunted).startswith(f"{scenes} scenes: ")
     assert hunted.met["puts acknowledged"] >= scenes
-    assert hunted.met["power losses"]
+    assert hunted.met["losses of power"]
 
 
 @pytest.mark.soak

@@ -159,8 +159,8 @@ class ConsistencyStats:
         self.met["puts acknowledged"] += sum(put.acked for put in puts)
         self.met["refused"] += sum(not put.acked for put in puts)
         self.errors.update(put.error for put in puts if put.error)
-        self.met["power losses"] += len(power)
-        self.met["during a put"] += sum(
+        self.met["losses of power"] += len(power)
+        self.met["in the midst of a put"] += sum(
             any(put.called <= line.seconds <= put.returned for put in puts) for line in power
         )
 
