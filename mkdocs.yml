@@ -27,6 +27,7 @@ nav:
       - Running a volume:
           - guide/servers.md
           - guide/unify.md
+          - guide/offsite.md
           - guide/encryption.md
           - guide/glusterfs.md
           - guide/trash.md
@@ -89,6 +90,7 @@ nav:
       - design/healing.md
       - design/bricks.md
       - design/unify.md
+      - design/follow.md
       - design/cipher.md
       - design/wire.md
       - design/failures.md

@@ -3,6 +3,7 @@
 mirror   the default demo, and the helpers that all demos share
 tree     `--tree`: replicas in a tree of servers
 unify    `--unify`: three disks as one directory tree
+offsite  `--offsite`: a mirror that is restored from its off-site copy
 gluster  `--gluster`: a real GlusterFS volume
 """
 
@@ -14,6 +15,7 @@ from typing import Any
 from ..common import add_command, run
 from .gluster import demo_gluster
 from .mirror import FILES_MAX, FILES_MIN, demo
+from .offsite import demo_offsite
 from .tree import FILES_MAX as TREE_FILES_MAX
 from .tree import demo_tree
 from .unify import demo_unify
@@ -48,6 +50,11 @@ def register(commands: Any) -> None:
         " one goes offline and is then drained; all pictures go to a mirror",
     )
     which.add_argument(
+        "--offsite",
+        action="store_true",
+        help="show a mirror with an encrypted off-site copy: watch the lag, destroy both disks, and restore everything",
+    )
+    which.add_argument(
         "--gluster",
         action="store_true",
         help="show a GlusterFS volume that volgraph and pandas write and GlusterFS reads, while a brick is"
@@ -62,6 +69,8 @@ def _run(args: Namespace) -> int:
     status: int
     if args.tree:
         status = run(demo_tree, args.files or TREE_FILES_MAX)
+    elif args.offsite:
+        status = run(demo_offsite)
     elif args.unify:
         status = run(demo_unify)
     else:
