@@ -90,6 +90,7 @@ WAITING_MAX, HOLD_BACK_FROM = 64, 48
 
 ASYNC_READ = 1 << 0
 POSIX_LOCKS = 1 << 1
+EXPORT_SUPPORT = 1 << 4
 BIG_WRITES = 1 << 5
 DONT_MASK = 1 << 6
 FLOCK_LOCKS = 1 << 10
@@ -107,6 +108,7 @@ FEATURES = (
     ASYNC_READ
     | POSIX_LOCKS  # the fops hold the locks, so they apply across machines
     | FLOCK_LOCKS
+    | EXPORT_SUPPORT  # the kernel looks up `.` and `..` to decode a file handle
     | BIG_WRITES
     | AUTO_INVAL_DATA  # drop cached pages when a file's size or mtime changes
     | POSIX_ACL  # the kernel also checks ACLs
@@ -181,6 +183,8 @@ LSEEK = Struct("=QQII")
 COPY_FILE_RANGE = Struct("=QQQQQQQ")
 """Source file handle and offset, target node ID, target file handle and offset, length, flags."""
 
+OPEN_FOR_EXEC = 1 << 5
+"""Among the open(2) flags: the kernel opens the file to execute it."""
 GETATTR_BY_FILE = 1 << 0
 SET_MODE, SET_UID, SET_GID, SET_SIZE, SET_ATIME, SET_MTIME, SET_BY_FILE, SET_ATIME_NOW, SET_MTIME_NOW = (
     1 << bit for bit in range(9)

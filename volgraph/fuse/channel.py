@@ -15,12 +15,13 @@ import os
 import select
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from sys import getrefcount
 from typing import Any, TypeAlias
 
 from volgraph.graph import Buffer, ReplyFuture
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import ReplicasDiffer, errno_of
+from volgraph.graph.errors import ReplicasDiffer, errno_of, is_outcome_unknown
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.tasks import resume
 from volgraph.volspec.errors import printable
@@ -29,6 +30,7 @@ from . import abi
 from .abi import ANSWER, REQUEST, Request
 from .entry_ops import Attributes, Directories, Names
 from .file_ops import Files, Locks
+from .interrupts import Interrupts
 from .session import Caller, Node, Session, SharedMemory
 
 # --- busy polling -----------------------------------------------------------------------------------------------------
@@ -149,12 +151,17 @@ DESCRIBING = frozenset(
     (Request.LOOKUP, Request.GETATTR, Request.SETATTR, Request.READDIRPLUS, Request.GETXATTR, Request.LINK)
 ) | {Request.CREATE, Request.MKNOD, Request.MKDIR, Request.SYMLINK}
 """The requests whose replies contain cacheable directory entries or attributes."""
+XATTR_NAME_AT = {Request.GETXATTR: abi.GETXATTR.size, Request.SETXATTR: abi.SETXATTR.size, Request.REMOVEXATTR: 0}
+CHECKED_XATTRS = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
+"""The xattrs for which the kernel checks the right capability. Others may be commands to a translator."""
+WRITING = frozenset((Request.WRITE, Request.FALLOCATE, Request.COPY_FILE_RANGE))
+"""The requests that are never repeated as root, whose writes would keep a file's set-id bits."""
 REQUESTS_BEFORE_YIELD = 64
 SECONDS_AT_ONCE = 0.0005
 """Limits on the number of requests handled, and on the time spent, before yielding to other tasks."""
 ENDED = object()
 """Sentinel for a fop that completes in its first step."""
-WRITE, SETLKW, BODY_AT = Request.WRITE, Request.SETLKW, REQUEST.size
+WRITE, FLUSH, SETLKW, BODY_AT = Request.WRITE, Request.FLUSH, Request.SETLKW, REQUEST.size
 """Bound once, because every request uses them and enum member lookup is slow."""
 
 
@@ -196,6 +203,7 @@ class Device:
     _tasks: set[asyncio.Task[None]] = field(init=False, factory=set)
     _waiting: dict[int, asyncio.Task[None]] = field(init=False, factory=dict)
     """The task of each blocked lock request, keyed by request ID."""
+    _interrupts: Interrupts = field(init=False)
     _conflicts: set[str] = field(init=False, factory=set)
     """The conflicts that have already been logged."""
     _news: asyncio.Future[None] | None = field(init=False, default=None)
@@ -205,6 +213,7 @@ class Device:
         self._answering = answering(self.session)
         self._buffers = Buffers(MESSAGE_BYTES_MAX)
         self._busy_poller = BusyPoller(self.file)
+        self._interrupts = Interrupts(self.session, lambda unique: self._send(unique, errno.EINTR))
         self._loop = asyncio.get_running_loop()
 
     def start(self) -> None:
@@ -221,6 +230,7 @@ class Device:
             task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
+        self._interrupts.stop()
 
     # --- leader and followers ----------------------------------------------------------------------------------------
 
@@ -293,41 +303,59 @@ class Device:
     # --- replies ------------------------------------------------------------------------------------------------------
 
     async def _answer(self, kind: int, unique: int, number: int, who: tuple[int, int, int], body: Buffer) -> None:
-        session = self.session
+        session, interrupts = self.session, self._interrupts
+        interrupts.running[unique] = who[2], kind, number, body
         if kind in DESCRIBING:
             session.describing.add(unique)
+        elif kind == FLUSH:
+            interrupts.watch(unique)  # a killed process closes its files as it exits, and no INTERRUPT reports that
         elif kind == SETLKW:
             task = asyncio.current_task()
             assert task is not None
             self._waiting[unique] = task
         try:
-            answer = await self._answering[kind](session.callers.of(who), session.nodes[number], body)
+            if interrupts.abandoned:
+                await interrupts.wait_for_predecessors(kind, number, body)
+            handler, caller = self._answering[kind], session.callers.of(who)
+            try:
+                answer = await handler(caller, session.nodes[number], body)
+            except PermissionError as error:
+                root = session.callers.privileged(caller) if _may_repeat_as_root(kind, body, error) else None
+                if root is None:
+                    raise
+                answer = await handler(root, session.nodes[number], body)
         except OSError as error:
             if isinstance(error, ReplicasDiffer):
                 self._log_conflict(error, kind, number, body)
-            self._send(unique, _kernel_errno(error))
+            answer = _kernel_errno(error)
         except asyncio.CancelledError:
-            self._send(unique, errno.EINTR)
+            answer = errno.EINTR
         except Exception as error:
-            self._send_fault(kind, unique, error)
-        else:
-            try:
-                if isinstance(answer, int):
-                    self._send(unique, answer)
-                else:
-                    self._send(unique, 0, answer)
-            except Exception as error:  # not bytes, or rejected by the kernel; the mount must keep running
-                self._send_fault(kind, unique, error)
+            answer = _log_fault(kind, error)
         finally:
             if kind in DESCRIBING:
                 session.describing.discard(unique)
                 session.overtaken.discard(unique)
             elif kind == SETLKW:
                 del self._waiting[unique]
+        if interrupts.running.pop(unique, None) is None:
+            if (opened := interrupts.finished(unique, answer)) is not None:
+                await self._release(kind, who, opened)
+            return
+        try:
+            if isinstance(answer, int):
+                self._send(unique, answer)
+            else:
+                self._send(unique, 0, answer)
+        except Exception as error:  # not bytes, or rejected by the kernel; the mount must keep running
+            self._send(unique, _log_fault(kind, error))
 
-    def _send_fault(self, kind: int, unique: int, bug: Exception) -> None:
-        log.error("%s: %s", Request(kind).name, describe_fault(bug), exc_info=bug)
-        self._send(unique, errno.EIO)
+    async def _release(self, kind: int, who: tuple[int, int, int], number: int) -> None:
+        """Release a file that an abandoned request has opened."""
+        release = self._answering[Request.RELEASEDIR if kind == Request.OPENDIR else Request.RELEASE]
+        with suppress(OSError):
+            node = self.session.nodes.file(number).node
+            await release(self.session.callers.of(who), node, abi.RELEASE.pack(number, 0, 0, 0))
 
     def _log_conflict(self, error: ReplicasDiffer, kind: int, number: int, body: Buffer) -> None:
         """Log a conflict once per file, because the application only sees an I/O error."""
@@ -354,8 +382,9 @@ class Device:
             for each in abi.FORGET_ONE.iter_unpack(body[abi.BATCH_FORGET.size :]):
                 self.session.nodes.forgotten(*each)
         elif kind == Request.INTERRUPT:
-            task = self._waiting.get(*abi.INTERRUPT.unpack_from(body))
-            if task is not None:
+            (interrupted,) = abi.INTERRUPT.unpack_from(body)
+            self._interrupts.watch(interrupted)
+            if (task := self._waiting.get(interrupted)) is not None:
                 task.cancel()
         elif kind == Request.INIT:
             _, minor, read_ahead, offered = abi.INIT.unpack_from(body)
@@ -374,6 +403,19 @@ class Device:
                 self.ended.resolve(None)
             elif error.errno != errno.ENOENT:  # ENOENT: the request was interrupted
                 raise
+
+
+def _may_repeat_as_root(kind: int, body: Buffer, refusal: PermissionError) -> bool:
+    """Return whether a refused request may be repeated for a process with capabilities."""
+    if kind in WRITING or is_outcome_unknown(refusal):
+        return False
+    return kind not in XATTR_NAME_AT or bytes(body).startswith(CHECKED_XATTRS, XATTR_NAME_AT[Request(kind)])
+
+
+def _log_fault(kind: int, bug: Exception) -> int:
+    """Log a bug in a handler or translator, and return the errno for the application."""
+    log.error("%s: %s", Request(kind).name, describe_fault(bug), exc_info=bug)
+    return errno.EIO
 
 
 def _kernel_errno(error: OSError) -> int:

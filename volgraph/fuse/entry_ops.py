@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 from contextlib import nullcontext, suppress
 
 from volgraph.graph import (
     NOW_NS,
     ROOT_LOC,
-    Call,
     Changed,
     Entry,
     Fd,
@@ -27,9 +27,12 @@ from volgraph.translators.storage.permissions import ACCESS, DEFAULT, without_se
 
 from ..vfs.attr_ops import BRICKS_KEYS, HIDDEN_KEYS
 from . import abi, status
-from .session import Caller, Node, OpenFile, Session, SharedMemory
+from .handles import lookup_dots, require_path
+from .session import Caller, Node, Session, SharedMemory
 
 TARGET_BYTES_MAX = 4096
+DOTS = (b".", b"..")
+SET_ID = stat.S_ISUID | stat.S_ISGID
 CANNOT_LINK = (errno.EPERM, errno.EMLINK, errno.EOPNOTSUPP)
 """Link errors for which RENAME_NOREPLACE fails with EINVAL. Tools such as mv then check and use a plain rename."""
 
@@ -41,10 +44,12 @@ class Names:
 
     async def lookup(self, caller: Caller, node: Node, body: bytes) -> bytes | int:
         name = abi.name_of(body)
+        if name in DOTS:
+            return await lookup_dots(self.session, caller, node, name)
         iatt = self.session.resolve_entry(caller, node, name)
         if iatt is None:
             try:
-                iatt = await self._looked_up(caller, Loc(parent=node.gfid, name=name))
+                iatt = await self.session.lookup(caller, Loc(parent=node.gfid, name=name))
             except FileNotFoundError:
                 iatt = NO_OBJECT
         if iatt is NO_OBJECT:
@@ -66,39 +71,50 @@ class Names:
                     self.session.nodes.leave(place)
                     await outdated.drop_name(place)
 
-    async def _looked_up(self, caller: Caller, loc: Loc) -> Iatt:
-        return (await self.session.top.lookup(self._making(caller), loc)).iatt
-
-    def _making(self, caller: Caller) -> Call:
-        """Return a call that supplies a gfid, for a new object or for one that was added to a brick out of band."""
-        return caller.brief.with_xdata({"gfid-req": self.session.graph.seams.new_gfid()})
-
     # --- creating -----------------------------------------------------------------------------------------------------
 
     async def mknod(self, caller: Caller, node: Node, body: bytes) -> bytes:
         mode, device, umask, _ = abi.MKNOD.unpack_from(body)
         name = abi.name_of(body, abi.MKNOD.size)
         loc = Loc(parent=node.gfid, name=name)
-        made = await self.session.top.mknod(self._making(caller), loc, mode, device, umask)
-        await self.session.sync_entries(node)
-        return self.session.found(made.iatt, node, name)
+        made = await self.session.top.mknod(
+            self.session.creating(caller), loc, _initial_mode(caller, mode), device, umask
+        )
+        return await self._created(caller, made.iatt, node, name, mode)
 
     async def mkdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
         mode, umask = abi.MKDIR.unpack_from(body)
         name = abi.name_of(body, abi.MKDIR.size)
-        made = await self.session.top.mkdir(self._making(caller), Loc(parent=node.gfid, name=name), mode, umask)
-        await self.session.sync_entries(node)
-        return self.session.found(made.iatt, node, name)
+        made = await self.session.top.mkdir(
+            self.session.creating(caller), Loc(parent=node.gfid, name=name), mode, umask
+        )
+        return await self._created(caller, made.iatt, node, name)
 
     async def symlink(self, caller: Caller, node: Node, body: bytes) -> bytes:
         name, target = abi.two_names(body)
-        made = await self.session.top.symlink(self._making(caller), target, Loc(parent=node.gfid, name=name), 0)
-        await self.session.sync_entries(node)
-        return self.session.found(made.iatt, node, name)
+        made = await self.session.top.symlink(
+            self.session.creating(caller), target, Loc(parent=node.gfid, name=name), 0
+        )
+        return await self._created(caller, made.iatt, node, name)
+
+    async def _created(self, caller: Caller, iatt: Iatt, parent: Node, name: bytes, mode: int = 0) -> bytes:
+        if caller.acts_for:
+            iatt = await self._hand_over(caller, iatt, mode)
+        await self.session.sync_entries(parent)
+        return self.session.found(iatt, parent, name)
+
+    async def _hand_over(self, root: Caller, iatt: Iatt, mode: int) -> Iatt:
+        """Give an object that root has created for a process to its owner, with the set-id bits of `mode`."""
+        top, loc = self.session.top, Loc(iatt.gfid)
+        await top.setattr(root.brief, loc, NewAttributes(uid=root.acts_for))
+        if mode & SET_ID:
+            await top.setattr(root.brief, loc, NewAttributes(mode=iatt.mode & 0o7777 | mode & SET_ID))
+        return (await top.stat(root.full, loc)).iatt
 
     async def link(self, caller: Caller, node: Node, body: bytes) -> bytes:
         (old,) = abi.NODE.unpack_from(body)
         name = abi.name_of(body, abi.NODE.size)
+        await require_path(self.session, caller, self.session.nodes[old])
         made = await self.session.top.link(caller.full, self.session.nodes[old].loc, Loc(parent=node.gfid, name=name))
         await self.session.sync_entries(node)
         return self.session.found(made.iatt, node, name)
@@ -107,18 +123,21 @@ class Names:
         """Create and open a file.
 
         The kernel assumes that every reply describes a new, empty file. If another client has created the file in the
-        meantime, O_TRUNC must therefore be applied here.
+        meantime, O_TRUNC must therefore be applied here. The kernel has not checked that file's permissions, so root
+        must not open it for a process.
         """
         flags, mode, umask, _ = abi.CREATE.unpack_from(body)
         name = abi.name_of(body, abi.CREATE.size)
         top, kept = self.session.top, flags & abi.FLAGS_OF_FILES
         fd, loc = Fd(flags=kept), Loc(parent=node.gfid, name=name)
-        how = kept | os.O_CREAT | flags & os.O_EXCL
-        call = self._making(caller)
-        made = await top.create(call, loc, how, mode & 0o7777, umask, fd)
+        how = kept | os.O_CREAT | (os.O_EXCL if caller.acts_for else flags & os.O_EXCL)
+        call = self.session.creating(caller)
+        made = await top.create(call, loc, how, _initial_mode(caller, mode) & 0o7777, umask, fd)
         fd.gfid = made.iatt.gfid
         iatt = made.iatt
         try:
+            if caller.acts_for:
+                iatt = await self._hand_over(caller, iatt, mode)
             if flags & os.O_TRUNC and iatt.size:
                 await top.ftruncate(caller.full, fd, 0)
                 iatt = (await top.fstat(caller.full, fd)).iatt
@@ -181,7 +200,7 @@ class Names:
             raise fail(errno.EINVAL, f"rename with flags {flags}")
         if not flags:
             return await self._rename(caller, node, old, target, new)
-        moved = await self._looked_up(caller, Loc(parent=node.gfid, name=old))
+        moved = await self.session.lookup(caller, Loc(parent=node.gfid, name=old))
         if moved.is_dir:
             await self._refuse_existing(caller, Loc(parent=target.gfid, name=new))
             return await self._rename(caller, node, old, target, new)
@@ -203,33 +222,46 @@ class Names:
         try:
             await self.session.top.unlink(caller.brief, Loc(moved.gfid, node.gfid, old))
         except OSError as error:
-            if error.errno in (errno.ENOENT, errno.ESTALE) and not is_outcome_unknown(error):
-                await self._undo_link(caller, Loc(moved.gfid, target.gfid, new))
+            is_refused = isinstance(error, PermissionError)
+            if (is_refused or error.errno in (errno.ENOENT, errno.ESTALE)) and not is_outcome_unknown(error):
+                undoer = self.session.callers.root_for(caller) if is_refused else caller
+                await self._undo_link(undoer, Loc(moved.gfid, target.gfid, new))
             raise
         nodes.moved(node, old, target, new)
         await self.session.sync_entries(target, node)
         return b""
 
     async def _undo_link(self, caller: Caller, new: Loc) -> None:
-        """Undo the link after another client has moved the file first, so that only one of the renames succeeds.
+        """Undo the link if the old name cannot be removed, as when another client has moved the file first.
 
         The link is kept if it is the file's last one.
         """
-        if (await self._looked_up(caller, new)).nlink > 1:
+        if (await self.session.lookup(caller, new)).nlink > 1:
             await self.session.top.unlink(caller.brief, new)
 
     async def _refuse_existing(self, caller: Caller, loc: Loc) -> None:
         try:
-            await self._looked_up(caller, loc)
+            await self.session.lookup(caller, loc)
         except FileNotFoundError:
             return
         raise fail(errno.EEXIST, loc.name)
 
 
-# --- open directories -------------------------------------------------------------------------------------------------
+def _initial_mode(caller: Caller, mode: int) -> int:
+    """Return the mode for a new file. One that root creates for a process must never be set-id root."""
+    return mode & ~SET_ID if caller.acts_for else mode
 
-EMPTY_OFFSET = 1
-"""The offset after `.` and `..` in an empty directory."""
+
+# --- open directories -------------------------------------------------------------------------------------------------
+# A listing starts with `.` and `..`, at offsets 0 and 1. The volume's offsets are shifted to make room for them.
+
+SHIFTED_BELOW = 1 << 62
+"""Larger offsets are hashes, as from GlusterFS on ext4, and are not shifted because they could overflow."""
+SEEK_BYTES = 128 << 10
+"""The page size with which a listing is advanced to an offset."""
+LABEL = "security.selinux"
+LS_KEYS = {ACCESS: 0, LABEL: 0}
+"""The xattrs that `ls -l` queries for each entry."""
 UNKNOWN = 0xFFFFFFFF
 """The inode number of an entry whose object is not known yet. Applications skip entries with inode 0."""
 
@@ -239,41 +271,60 @@ class Directories:
     session: Session
 
     async def opendir(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        await require_path(self.session, caller, node)
         fd = Fd(node.gfid, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
         await self.session.top.opendir(caller.brief, node.loc, fd)
         return abi.OPENED.pack(self.session.nodes.opened(node, fd).number, 0, 0)
 
     async def readdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        number, offset, size, *_ = abi.IO.unpack_from(body)
-        file = self.session.nodes.file(number)
-        listing = await self.session.top.readdir(caller.brief, file.fd, size, offset)
-        shown = Shown(size)
+        shown, fd, offset = await self._begin_page(caller, node, body, b"")
+        listing = await self.session.top.readdir(caller.brief, fd, shown.room, offset)
         for entry in listing.entries:
             if not shown.add(self._bare(node, entry)):
-                return shown.text
-        if listing.end:
-            self._add_dots(shown, file, offset, listing.entries, b"")
+                break
         return shown.text
 
     async def readdirplus(self, caller: Caller, node: Node, body: bytes) -> bytes:
         """List entries with their attributes. The kernel counts each such entry as a lookup."""
-        number, offset, size, *_ = abi.IO.unpack_from(body)
-        file = self.session.nodes.file(number)
-        listing = await self.session.top.readdirp(caller.full.with_xdata({ACCESS: 0}), file.fd, size, offset)
-        shown = Shown(size)
+        shown, fd, offset = await self._begin_page(caller, node, body, abi.NO_ENTRY)
+        listing = await self.session.top.readdirp(caller.full.with_xdata(dict(LS_KEYS)), fd, shown.room, offset)
         for entry in listing.entries:
             bare, iatt = self._bare(node, entry), entry.iatt
-            if not shown.has_room(len(abi.NO_ENTRY) + len(bare)):
-                return shown.text
+            if len(abi.NO_ENTRY) + len(bare) > shown.room:
+                break
             if iatt is None or self._may_differ_from_stat(iatt):
                 shown.add(abi.NO_ENTRY + bare)
             else:
                 shown.add(self.session.found(iatt, node, entry.name) + bare)
-                if ACCESS not in (entry.xdata or ()):
+                if not entry.xdata or LS_KEYS.keys().isdisjoint(entry.xdata):
                     self.session.has_no_acl(iatt.gfid)
-        if listing.end:
-            self._add_dots(shown, file, offset, listing.entries, abi.NO_ENTRY)
         return shown.text
+
+    async def _begin_page(self, caller: Caller, node: Node, body: bytes, prefix: bytes) -> tuple[Shown, Fd, int]:
+        """Return a reply that holds the dots which are due, and the fd and offset at which the volume continues."""
+        number, offset, size, *_ = abi.IO.unpack_from(body)
+        file, shown = self.session.nodes.file(number), Shown(size)
+        parent = node.places[-1][0] if node.places else node.number
+        for index, inode in list(enumerate((node.number, parent)))[offset:]:
+            shown.add(prefix + abi.dirent(inode, index + 1, DIRECTORY, DOTS[index]))
+        if offset < SHIFTED_BELOW + len(DOTS):
+            offset = max(offset - len(DOTS), 0)
+        if offset and not file.listed:
+            await self._advance(caller, file.fd, offset)
+        file.listed = True
+        return shown, file.fd, offset
+
+    async def _advance(self, caller: Caller, fd: Fd, wanted: int) -> None:
+        """List a new fd up to an offset from another one. An NFS server opens the directory again for each page.
+
+        Clusters accept only offsets that they have returned for the same fd.
+        """
+        offset = 0
+        while True:
+            page = await self.session.top.readdir(caller.brief, fd, SEEK_BYTES, offset)
+            if page.end or not page.entries or any(entry.offset == wanted for entry in page.entries):
+                return
+            offset = page.entries[-1].offset
 
     def _may_differ_from_stat(self, iatt: Iatt) -> bool:
         """Return whether a listed entry's attributes may differ from what a stat of the object would return.
@@ -287,21 +338,8 @@ class Directories:
 
     def _bare(self, parent: Node, entry: Entry) -> bytes:
         gfid = entry.gfid or self.session.nodes.loc(parent, entry.name).gfid
-        return abi.dirent(gfid.ino or UNKNOWN, entry.offset, entry.kind, entry.name)
-
-    def _add_dots(self, shown: Shown, file: OpenFile, offset: int, entries: list[Entry], before: bytes) -> None:
-        """Append `.` and `..` after the last entry, because only the fops can supply offsets.
-
-        If they do not fit, they make up the next page of the listing.
-        """
-        if entries or not offset:
-            file.dots_due = True
-        behind = entries[-1].offset if entries else offset or EMPTY_OFFSET
-        dots = [before + abi.dirent(file.node.number, behind, DIRECTORY, name) for name in (b".", b"..")]
-        if file.dots_due and shown.has_room(sum(map(len, dots))):
-            file.dots_due = False
-            for each in dots:
-                shown.add(each)
+        offset = entry.offset + len(DOTS) if entry.offset < SHIFTED_BELOW else entry.offset
+        return abi.dirent(gfid.ino or UNKNOWN, offset, entry.kind, entry.name)
 
     async def releasedir(self, caller: Caller, node: Node, body: bytes) -> bytes:
         file = self.session.nodes.file(abi.RELEASE.unpack_from(body)[0])
@@ -319,18 +357,15 @@ class Shown:
     """A size-limited buffer for a readdir reply."""
 
     def __init__(self, size: int) -> None:
-        self._room = size
+        self.room = size
         self._parts: list[bytes] = []
-
-    def has_room(self, size: int) -> bool:
-        return size <= self._room
 
     def add(self, part: bytes) -> bool:
         """Append `part`, or return False if it does not fit."""
-        if not self.has_room(len(part)):
+        if len(part) > self.room:
             return False
         self._parts.append(part)
-        self._room -= len(part)
+        self.room -= len(part)
         return True
 
     @property
@@ -341,12 +376,8 @@ class Shown:
 # --- attributes, xattrs and statfs ------------------------------------------------------------------------------------
 # An unlinked file is reachable only through an fd, so the handlers use an object's fd while it is open.
 
-KERNELS_KEYS = ("security.", "system.")
-"""The xattr namespaces that the kernel interprets. Of these, only `SUPPORTED_KEYS` are supported."""
 CAPABILITY = "security.capability"
-SUPPORTED_KEYS = frozenset((ACCESS, DEFAULT, CAPABILITY))
-"""POSIX ACLs and file capabilities."""
-RAW_ACCESS, RAW_CAPABILITY = ACCESS.encode(), CAPABILITY.encode()
+RAW_LS_KEYS, RAW_CAPABILITY = frozenset(map(str.encode, LS_KEYS)), CAPABILITY.encode()
 
 
 @define(eq=False)
@@ -387,6 +418,7 @@ class Attributes:
         valid, _, number, size, _, atime, mtime, _, atime_ns, mtime_ns, _, mode, _, uid, gid, _ = (
             abi.SETATTR.unpack_from(body)
         )
+        await require_path(self.session, caller, node)
         changed = None
         if valid & abi.SET_SIZE:
             changed = await self._resized(caller, node, size, number if valid & abi.SET_BY_FILE else 0)
@@ -451,7 +483,7 @@ class Attributes:
 
     async def getxattr(self, caller: Caller, node: Node, body: bytes) -> bytes | int:
         raw = body[abi.GETXATTR.size : -1]
-        lacking_until = node.no_capability_until if raw == RAW_CAPABILITY else raw == RAW_ACCESS and node.no_acl_until
+        lacking_until = node.no_capability_until if raw == RAW_CAPABILITY else raw in RAW_LS_KEYS and node.no_acl_until
         if lacking_until and self.session.now() < lacking_until:
             return errno.ENODATA
         size, _ = abi.GETXATTR.unpack_from(body)
@@ -459,17 +491,20 @@ class Attributes:
         if name == status.KEY and node is self.session.nodes.root:
             return await status.packed_health(self.session.graph, self.session.spec, size)
         if not _is_shown(name):
-            # After EOPNOTSUPP, `ls -l` stops asking other files for `security.selinux`.
-            raise fail(errno.EOPNOTSUPP if name.startswith(KERNELS_KEYS) else errno.ENODATA, name)
+            raise fail(errno.EOPNOTSUPP if _is_unsupported(name) else errno.ENODATA, name)
         values = await self._xattrs(caller, node, name)
         if name not in values:
             raise fail(errno.ENODATA, name)
         return _sized(values[name], size)
 
     async def listxattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        """List xattr names. Bricks silently omit the `user.` xattrs of an object that the caller may not read."""
         size, _ = abi.GETXATTR.unpack_from(body)
-        values = await self._xattrs(caller, node, None)
-        return _sized(b"".join(os.fsencode(name) + b"\0" for name in values if _is_shown(name)), size)
+        root = self.session.callers.privileged(caller)
+        names = [name for name in await self._xattrs(root or caller, node, None) if _is_shown(name)]
+        if root is not None:
+            names = [name for name in names if not name.startswith("trusted.")]
+        return _sized(b"".join(os.fsencode(name) + b"\0" for name in names), size)
 
     async def _xattrs(self, caller: Caller, node: Node, name: str | None) -> dict[str, bytes]:
         top = self.session.top
@@ -513,14 +548,19 @@ def _time(given: int, now: int, seconds: int, ns: int) -> int | None:
     return NOW_NS if now else seconds * abi.SECOND + ns if given else None
 
 
+def _is_unsupported(name: str) -> bool:
+    """Return whether a file system would have to interpret this xattr, and the mount does not."""
+    return name.startswith("system.") and name not in (ACCESS, DEFAULT)
+
+
 def _is_shown(name: str) -> bool:
-    return name in SUPPORTED_KEYS or not name.startswith((HIDDEN_KEYS, *KERNELS_KEYS))
+    return not name.startswith(HIDDEN_KEYS) and not _is_unsupported(name)
 
 
 def _settable(raw: bytes) -> str:
     """Decode the name of an xattr to modify. Raise EOPNOTSUPP if it is unsupported and EPERM if it is internal."""
     name = os.fsdecode(raw)
-    if name.startswith(KERNELS_KEYS) and name not in SUPPORTED_KEYS:
+    if _is_unsupported(name):
         raise fail(errno.EOPNOTSUPP, name)
     if name.startswith((HIDDEN_KEYS, *BRICKS_KEYS)):
         raise fail(errno.EPERM, name)

@@ -18,6 +18,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.translators.storage.fd_locks import FdLocks
 
 from . import abi
+from .handles import require_path
 from .session import Caller, Node, OpenFile, Session, SharedMemory
 
 # --- locks ------------------------------------------------------------------------------------------------------------
@@ -126,7 +127,18 @@ class Files:
     memory: SharedMemory
 
     async def open(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        flags = abi.OPEN.unpack_from(body)[0] & abi.FLAGS_OF_FILES
+        """Open a file. To execute one, the kernel reads it even for a user who may not, which only root can do."""
+        flags = abi.OPEN.unpack_from(body)[0]
+        await require_path(self.session, caller, node)
+        try:
+            return await self._open(caller, node, flags & abi.FLAGS_OF_FILES)
+        except PermissionError:
+            if not flags & abi.OPEN_FOR_EXEC:
+                raise
+        await self.session.top.access(caller.brief, node.loc, os.X_OK)
+        return await self._open(self.session.callers.root_for(caller), node, os.O_RDONLY)
+
+    async def _open(self, caller: Caller, node: Node, flags: int) -> bytes:
         fd = Fd(node.gfid, flags)
         try:
             await self.session.top.open(caller.brief, node.loc, flags, fd)
@@ -140,13 +152,14 @@ class Files:
     async def read(self, caller: Caller, node: Node, body: bytes) -> Buffer:
         """Read the whole range, because the kernel treats a short reply as the end of the file."""
         number, offset, size, *_ = abi.IO.unpack_from(body)
-        top, fd = self.session.top, self.session.nodes.file(number).fd
-        reply = await top.readv(caller.brief, fd, size, offset)
+        file = self.session.nodes.file(number)
+        top, call, fd = self.session.top, file.reader or caller.brief, file.fd
+        reply = await top.readv(call, fd, size, offset)
         if len(reply.data) == size or reply.end or not reply.data:
             return reply.data
         pieces, done = [reply.data], len(reply.data)
         while done < size and not reply.end and reply.data:
-            reply = await top.readv(caller.brief, fd, size - done, offset + done)
+            reply = await top.readv(call, fd, size - done, offset + done)
             pieces.append(reply.data)
             done += len(reply.data)
         return b"".join(pieces)

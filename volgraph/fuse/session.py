@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import marshal
 import os
 import stat
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Protocol, TypeAlias
 
@@ -33,9 +35,12 @@ from volgraph.volspec.errors import printable
 
 from ..text import SpecWords
 from . import abi
+from .processes import groups_of, has_file_capabilities
 
 # --- credentials ------------------------------------------------------------------------------------------------------
-# A request has the credentials of the process that the kernel names.
+# A request has the credentials of the process that the kernel names. The kernel checks permissions first, and the
+# bricks check them again, because the kernel's attributes may be stale. A fop cannot carry capabilities, so a request
+# that the bricks refuse is repeated as root if the process has any. The kernel has then decided that they suffice.
 
 GROUPS_SECONDS = 1.0
 """How long a process's groups are cached. Processes rarely change them."""
@@ -49,6 +54,8 @@ class Caller:
     full: Call
     brief: Call
     until: float
+    acts_for: int = 0
+    """If root acts for a process, that process's uid, which must own any new object."""
 
 
 @define(eq=False)
@@ -74,20 +81,14 @@ class Callers:
         known = self._known[who] = Caller(full, brief, self.now() + GROUPS_SECONDS)
         return known
 
+    def root_for(self, caller: Caller) -> Caller:
+        """Return root, acting for a caller."""
+        root = self.of((0, caller.full.gid, caller.full.pid))
+        return Caller(root.full, root.brief, root.until, caller.full.uid)
 
-def groups_of(pid: int) -> tuple[int, ...]:
-    """Return a process's supplementary groups, which a FUSE request does not include.
-
-    The result is empty if the process has exited or is in a container that is not visible from here.
-    """
-    try:
-        with open(f"/proc/{pid}/status", "rb") as status:
-            for line in status:
-                if line.startswith(b"Groups:"):
-                    return tuple(map(int, line.split()[1:]))
-    except OSError:
-        pass
-    return ()
+    def privileged(self, caller: Caller) -> Caller | None:
+        """Return root acting for a caller that is not root but has capabilities, or else None."""
+        return self.root_for(caller) if caller.full.uid and has_file_capabilities(caller.full.pid) else None
 
 
 # --- the inode table --------------------------------------------------------------------------------------------------
@@ -98,6 +99,8 @@ Place: TypeAlias = tuple[int, bytes]
 
 DEPTH_MAX = 1000
 """Limit on the depth of a path. It breaks the cycles that another client's renames can cause in cached entries."""
+EVICTED_MAX = 1_000_000
+"""The number of objects whose file handles stay valid after the kernel has forgotten them. The oldest expire first."""
 
 
 @define(eq=False)
@@ -107,8 +110,10 @@ class OpenFile:
     number: int
     node: Node
     fd: Fd
-    dots_due: bool = True
-    """True until a listing has returned `.` and `..`."""
+    reader: Call | None = None
+    """The call for reads, if the file was opened by a process that its mode does not allow to read it."""
+    listed: bool = False
+    """True once the volume has begun a listing on this fd."""
 
     @property
     def writable(self) -> bool:
@@ -135,8 +140,10 @@ class Node:
     guard: Fd | None = None
     """The fd through which this mount holds the `SharedMemory` lock."""
 
+    named_until: float = 0.0
+    """The time until which a path is known to lead to the object."""
     no_acl_until: float = 0.0
-    """The time until which the object is known to have no ACL."""
+    """The time until which the object is known to have neither an ACL nor an SELinux label."""
     no_capability_until: float = 0.0
     """The time until which the object is known to have no file capabilities."""
 
@@ -179,7 +186,7 @@ class Node:
         self.ask_again()
 
     def ask_again(self) -> None:
-        """Forget that the object has no ACL or capabilities, because it may have acquired them."""
+        """Forget that the object has no ACL, label or capabilities, because it may have acquired them."""
         self.no_acl_until = self.no_capability_until = 0.0
 
 
@@ -191,7 +198,8 @@ def _rest_of(iatt: Iatt) -> int:
 class Nodes:
     """The inode table. An object's node ID is the low half of its gfid, so it is stable across machines and mounts.
 
-    `forget` is called with the gfid of each object that the kernel has forgotten.
+    `forget` is called with the gfid of each object that the kernel has forgotten. The gfid and directory entries of
+    such an *evicted* object are kept, because a file handle holds only its node ID.
     """
 
     def __init__(self, forget: Callable[[Gfid], None]) -> None:
@@ -200,18 +208,32 @@ class Nodes:
         self._by_number = {abi.ROOT: self.root}
         self._by_gfid = {ROOT_GFID: self.root}
         self._seen: dict[Place, Node] = {}
+        self._evicted: OrderedDict[int, bytes] = OrderedDict()
+        """The gfid and places of each evicted object, marshalled to halve their size."""
         self._files: dict[int, OpenFile] = {}
         self._file_counter = 0
 
     def __len__(self) -> int:
         return len(self._by_number)
 
+    def __contains__(self, number: int) -> bool:
+        """Return whether the kernel knows this node."""
+        return number in self._by_number
+
     def __getitem__(self, number: int) -> Node:
-        """Return the node with this ID. Raise ESTALE if there is none."""
-        try:
-            return self._by_number[number]
-        except KeyError:
-            raise fail(errno.ESTALE, f"node {number}") from None
+        """Like `recall`, but raise ESTALE if there is no such node."""
+        node = self._by_number.get(number) or self.recall(number)
+        if node is None:
+            raise fail(errno.ESTALE, f"node {number}")
+        return node
+
+    def recall(self, number: int) -> Node | None:
+        """Return the node with this ID, or None. That of an evicted object is a copy that is not in the table."""
+        record = self._evicted.get(number)
+        if record is None:
+            return self._by_number.get(number)
+        gfid, places = marshal.loads(record)
+        return Node(number, Gfid(gfid), places=places)
 
     @property
     def numbers(self) -> list[int]:
@@ -233,7 +255,7 @@ class Nodes:
         """Record a reply that gives the kernel an object under a name, and increment its lookup count."""
         node = self._by_gfid.get(iatt.gfid)
         if node is None:
-            node = self._added(iatt.gfid)
+            node = self._added(iatt)
         node.lookups += 1
         node.is_directory = iatt.is_dir
         place = parent.number, name
@@ -245,13 +267,26 @@ class Nodes:
             node.places += (place,)
         return node
 
-    def _added(self, gfid: Gfid) -> Node:
-        """Add a node. In the unlikely case that its ID is taken, use the next free one."""
-        number = gfid.ino
-        while number <= abi.ROOT or number in self._by_number:
+    def _added(self, iatt: Iatt) -> Node:
+        """Add a node. In the unlikely case that another object has its ID, use the next free one."""
+        gfid, number = iatt.gfid, iatt.gfid.ino
+        while number <= abi.ROOT or ((former := self.recall(number)) is not None and former.gfid != gfid):
             number = number + 1 & 0xFFFFFFFFFFFFFFFF
         node = self._by_number[number] = self._by_gfid[gfid] = Node(number, gfid)
+        if former is not None:
+            del self._evicted[number]
+            if not iatt.is_dir:  # its handles must outlive the removal of one hard link
+                node.places = tuple(place for place in former.places if place not in self._seen)
+                self._seen.update(dict.fromkeys(node.places, node))
         return node
+
+    def changed(self, gfid: Gfid, name: bytes) -> None:
+        """Record that another client has changed an object, its entry `name`, or anything if the gfid is null."""
+        for node in self._by_number.values() if gfid == NULL_GFID else filter(None, [self.known(gfid)]):
+            node.ask_again()
+            named = self._seen.get((node.number, name)) if name and gfid != NULL_GFID else node
+            if named is not None:
+                named.named_until = 0.0
 
     def gone(self, parent: Node, name: bytes) -> None:
         """Record that this directory entry no longer exists."""
@@ -283,6 +318,10 @@ class Nodes:
         for place in node.places:
             del self._seen[place]
         del self._by_number[node.number], self._by_gfid[node.gfid]
+        if node.places:
+            self._evicted[node.number] = marshal.dumps((bytes(node.gfid), node.places))
+            if len(self._evicted) > EVICTED_MAX:
+                self._evicted.popitem(last=False)
         self._forget(node.gfid)
 
     # --- directory entries --------------------------------------------------------------------------------------------
@@ -295,16 +334,19 @@ class Nodes:
         seen = self._seen.get((parent.number, name))
         return Loc(NULL_GFID if seen is None else seen.gfid, parent.gfid, name)
 
-    def path(self, parent: Node, name: bytes) -> bytes | None:
-        """Return an entry's path relative to the root, or None if the kernel's entries do not lead there."""
-        names, root, by_number = [name], self.root, self._by_number
+    def path(self, parent: Node, name: bytes, *, evicted: bool = False) -> bytes | None:
+        """Return an entry's path relative to the root, or None if the kernel's entries do not lead there.
+
+        With `evicted`, the entries that it has forgotten count too.
+        """
+        names, root, node_of = [name], self.root, self.recall if evicted else self._by_number.get
         while parent is not root:
             if not parent.places or len(names) == DEPTH_MAX:
                 return None
             number, name = parent.places[-1]
-            if number not in by_number:
+            if (above := node_of(number)) is None:
                 return None
-            parent = by_number[number]
+            parent = above
             names.append(name)
         return b"/".join(names[::-1])
 
@@ -360,6 +402,8 @@ def _fds_of(node: Node) -> set[Fd]:
 # --- the session ------------------------------------------------------------------------------------------------------
 
 NOT_CACHED = abi.Answers(0)
+PATH_WALK_SECONDS = 1.0
+"""The time allowed between the kernel's check of a cached entry and its request for the object."""
 
 
 class InvalidatorProtocol(Protocol):
@@ -367,6 +411,7 @@ class InvalidatorProtocol(Protocol):
 
     async def wait_until_sent(self) -> None: ...
     async def drop_name(self, place: Place) -> None: ...
+    def invalidate(self, gfid: Gfid) -> None: ...
 
 
 @define(eq=False)
@@ -409,6 +454,13 @@ class Session:
     def answers(self) -> abi.Answers:
         return NOT_CACHED if self.overtaken else self._answers
 
+    def creating(self, caller: Caller) -> Call:
+        """Return a call that supplies a gfid, for a new object or for one that was added to a brick out of band."""
+        return caller.brief.with_xdata({"gfid-req": self.graph.seams.new_gfid()})
+
+    async def lookup(self, caller: Caller, loc: Loc) -> Iatt:
+        return (await self.top.lookup(self.creating(caller), loc)).iatt
+
     def resolve_entry(self, caller: Caller, parent: Node, name: bytes) -> Iatt | None:
         """Resolve an entry synchronously. Return its attributes, `NO_OBJECT`, or None if a lookup is needed."""
         path = self.nodes.path(parent, name)
@@ -430,13 +482,14 @@ class Session:
         return self.entry(iatt, self.nodes.found(iatt, parent, name))
 
     def entry(self, iatt: Iatt, node: Node) -> bytes:
+        node.named_until = self.named_until
         return self.answers.entry(node.number, iatt, node.ctime_ns(iatt))
 
     def attributes(self, node: Node, iatt: Iatt) -> bytes:
         return self.answers.attributes(node.number, iatt, node.ctime_ns(iatt))
 
     def has_no_acl(self, gfid: Gfid) -> None:
-        """Cache that a listing showed no ACL for the object. `ls -l` queries each entry right after the listing."""
+        """Cache that a listing showed no ACL or SELinux label for the object, which `ls -l` queries next."""
         node = self.nodes.known(gfid)
         if node is not None:
             node.no_acl_until = self.cached_until
@@ -445,6 +498,11 @@ class Session:
     def cached_until(self) -> float:
         """The time until which a result obtained now may be cached."""
         return self.now() + (0 if self.overtaken else self.cache)
+
+    @property
+    def named_until(self) -> float:
+        """The time until which a request may result from an entry that is looked up now."""
+        return self.cached_until + PATH_WALK_SECONDS
 
     def opened(self, file: OpenFile, *, direct: bool = False) -> bytes:
         """Return the reply for an opened file.
@@ -516,6 +574,7 @@ class SharedMemory:
     async def opened(self, caller: Caller, node: Node, fd: Fd) -> bytes:
         """Register an opened file and return the reply. Raise EBUSY if another mount holds the file's lock."""
         file = self.session.nodes.opened(node, fd)
+        file.reader = caller.brief if caller.acts_for else None
         for _, name in node.places:
             if name.endswith(ENDINGS):
                 break

@@ -131,7 +131,7 @@ async def test_a_listing_has_every_name_once_and_ends(mount: FakeKernel) -> None
         await mount.made(f"{number:02}")
     file, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPENDIR, abi.OPEN.pack(0, 0)))
     for kind, before in ((Request.READDIR, 0), (Request.READDIRPLUS, abi.ENTRY.size)):
-        for room in (200, 700, 4096, 100000):  # in the least one, `.` and `..` may have no room beside a name
+        for room in (200, 700, 4096, 100000):  # the smallest has little room beside `.` and `..`
             names, offset = list[str](), 0
             while page := await mount.ask(kind, abi.IO.pack(file, offset, room + 2 * before, 0, 0, 0, 0)):
                 assert len(page) <= room + 2 * before
@@ -280,8 +280,6 @@ async def test_a_new_file_has_no_capabilities_until_someone_sets_them() -> None:
     """The kernel asks before the first write of each file."""
     async with fake_kernel(Questions("asked", [Memory("brick")])) as mount:
         node, _ = await mount.made("f")
-        with pytest.raises(Refused, match="ENOTSUP"):  # after ENODATA `ls -l` would ask for that of each file
-            await mount.ask(Request.GETXATTR, abi.GETXATTR.pack(100, 0) + b"security.selinux\0", node)
         question = abi.GETXATTR.pack(100, 0) + b"security.capability\0"
         with pytest.raises(Refused, match="ENODATA"):
             await mount.ask(Request.GETXATTR, question, node)

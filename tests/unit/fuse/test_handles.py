@@ -1,0 +1,72 @@
+"""Objects are found by node ID after the kernel has forgotten them."""
+
+import pytest
+
+from tests.support.clock import backend_options
+from tests.support.fuse.fake_kernel import FakeKernel, Refused, fake_kernel, one_of_several
+from volgraph.fuse import abi, session
+from volgraph.fuse.abi import Request
+from volgraph.graph import Graph
+from volgraph.translators import Distribute, Memory
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture(scope="module")
+def anyio_backend():
+    """A mount needs asyncio."""
+    return "asyncio", backend_options("asyncio")
+
+
+async def lookup(mount: FakeKernel, name: bytes, node: int = abi.ROOT) -> int:
+    return abi.ENTRY.unpack(await mount.ask(Request.LOOKUP, name + b"\0", node))[0]
+
+
+async def mknod(mount: FakeKernel, name: bytes, parent: int = abi.ROOT) -> int:
+    return abi.ENTRY.unpack(await mount.ask(Request.MKNOD, abi.MKNOD.pack(0o100644, 0, 0, 0) + name + b"\0", parent))[0]
+
+
+def forget(mount: FakeKernel, *nodes: int) -> None:
+    for node in nodes:
+        mount.send(Request.FORGET, abi.FORGET.pack(1), node)
+
+
+async def test_handles_follow_a_directory_that_another_client_has_renamed() -> None:
+    async with Graph(Memory("brick")) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
+        directory = abi.ENTRY.unpack(await one.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0"))[0]
+        file = await mknod(one, b"f", directory)
+        forget(one, file, directory)
+        await two.ask(Request.RENAME, abi.NODE.pack(abi.ROOT) + b"d\0e\0")
+        assert await lookup(one, b".", file) == file
+        assert await lookup(one, b".", directory) == directory
+        assert await lookup(one, b"..", directory) == abi.ROOT
+        forget(one, file, directory)
+        await one.ask(Request.STATFS)
+        assert one.device.session.nodes.numbers == [abi.ROOT]
+
+
+async def test_the_oldest_handles_expire_until_the_next_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session, "EVICTED_MAX", 1)
+    async with fake_kernel(Memory("brick")) as mount:
+        old, new = await mknod(mount, b"old"), await mknod(mount, b"new")
+        forget(mount, old, new)
+        assert await lookup(mount, b".", new) == new
+        with pytest.raises(Refused, match="ESTALE"):
+            await lookup(mount, b".", old)
+        assert await lookup(mount, b"old") == old
+
+
+async def test_a_listing_continues_on_another_fd() -> None:
+    async with fake_kernel(Distribute("spread", [Memory("a"), Memory("b")])) as mount:
+        await mount.device.session.graph.up(10)
+        expected = [b"%d" % number for number in range(9)]
+        for name in expected:
+            await mknod(mount, name)
+        names, offset = [], 0
+        while True:
+            file, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPENDIR, abi.OPEN.pack(0, 0)))
+            if not (page := await mount.ask(Request.READDIR, abi.IO.pack(file, offset, 4096, 0, 0, 0, 0))):
+                break
+            _, offset, length, _ = abi.DIRENT.unpack_from(page)
+            names.append(page[abi.DIRENT.size :][:length])
+        assert sorted(names) == [b".", b"..", *expected]

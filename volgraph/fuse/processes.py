@@ -1,0 +1,53 @@
+"""What `/proc` knows about a calling process and a FUSE request omits: groups, capabilities and pending signals.
+
+A process that has exited, or that runs in a container which is not visible from here, has none of them.
+"""
+
+from __future__ import annotations
+
+from signal import Signals
+
+FILE_CAPABILITIES = sum(1 << number for number in (0, 1, 2, 3, 21, 27, 31))
+"""CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER, CAP_SYS_ADMIN, CAP_MKNOD and CAP_SETFCAP."""
+NONFATAL_SIGNALS = sum(
+    1 << Signals[f"SIG{name}"] - 1 for name in ("CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "WINCH")
+)
+"""The signals whose default action does not terminate the process."""
+
+
+def groups_of(pid: int) -> tuple[int, ...]:
+    """Return a process's supplementary groups."""
+    return tuple(map(int, _field(_read(pid, "status"), b"Groups").split()))
+
+
+def has_file_capabilities(pid: int) -> bool:
+    """Return whether a process has a capability that overrides a permission check on files.
+
+    Capabilities in another user namespace do not count, because any user can create one.
+    """
+    capable = _mask(_read(pid, "status"), b"CapEff") & FILE_CAPABILITIES
+    return bool(capable) and _read(pid, "uid_map") == _read("self", "uid_map")
+
+
+def has_fatal_signal(pid: int) -> bool:
+    """Return whether a pending signal will terminate the process as soon as its system call returns."""
+    status = _read(pid, "status")
+    pending = _mask(status, b"SigPnd") | _mask(status, b"ShdPnd")
+    survived = _mask(status, b"SigBlk") | _mask(status, b"SigIgn") | _mask(status, b"SigCgt") | NONFATAL_SIGNALS
+    return bool(pending & ~survived)
+
+
+def _read(pid: int | str, name: str) -> bytes:
+    try:
+        with open(f"/proc/{pid}/{name}", "rb") as file:
+            return file.read()
+    except OSError:
+        return b""
+
+
+def _field(status: bytes, key: bytes) -> bytes:
+    return status.partition(b"\n%b:" % key)[2].partition(b"\n")[0]
+
+
+def _mask(status: bytes, key: bytes) -> int:
+    return int(_field(status, key) or b"0", 16)
