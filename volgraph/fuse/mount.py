@@ -98,13 +98,17 @@ class Invalidator:
         self._give(partial(self._send, abi.invalidate_entry(*place, flags=0)))
         await self.wait_until_sent(DROP_SECONDS)
 
+    def invalidate(self, gfid: Gfid) -> None:
+        """Make the kernel discard what it has cached of an object."""
+        self._session.overtaken |= self._session.describing
+        self._schedule_invalidation((gfid, b""))
+
     def _heard(self, event: ObjectsChanged) -> None:
         if not self._device.ready.settled:
             return  # nothing is cached yet, and Linux rejects notifications before the INIT reply
         self._session.overtaken |= self._session.describing
         for each in event.objects or (ANYTHING,):
-            if (node := self._session.nodes.known(each[0])) is not None:
-                node.ask_again()
+            self._session.nodes.changed(*each)
             self._schedule_invalidation(each)
 
     def _schedule_invalidation(self, changed: tuple[Gfid, bytes], is_last_try: bool = False) -> None:
