@@ -110,7 +110,6 @@ async def cut_round(site, is_first, cut_at, with_effect):
             ("bucket", False, False, False),
             ("bucket", True, False, True),
             ("bucket", True, True, True),
-            ("volume", False, False, True),
         ],
     ),
 )

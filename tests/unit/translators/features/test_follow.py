@@ -400,6 +400,17 @@ async def test_a_target_that_refuses_deletions_still_gets_the_uploads():
         assert await site.files() == {"old": b"x", "new": b"y"}
 
 
+async def test_empty_directories_left_on_the_target_give_way_to_a_file():
+    site = Site("volume")
+    async with site.far_volume() as far:
+        await far.makedirs("/f/left/over")
+    async with site.open() as volume:
+        await volume.write_bytes("/f", b"x")
+        await heal(volume)
+
+    assert await site.files() == {"f": b"x"}
+
+
 async def test_foreign_objects_stay_and_damaged_ones_are_sent_again():
     site = Site()
     async with site.open() as volume:
