@@ -228,7 +228,7 @@ class Trash(ChangeHook):
     def wrap_fops(self, fops: FopTable) -> FopTable:
         if not self.active:
             return {name: getattr(self.child, name) for name in FOPS}
-        retrying = {name: partial(self._allocating, fops[name]) for name in ALLOCATING_FOPS}
+        retrying = {name: partial(self._allocating, name, fops[name]) for name in ALLOCATING_FOPS}
         return {**retrying, **super().wrap_fops({**fops, **retrying})}
 
     # --- the trash directory ------------------------------------------------------------------------------------------
@@ -397,7 +397,7 @@ class Trash(ChangeHook):
         return await self._copy(old, home, place)
 
     async def _copy(self, old: Iatt, home: Gfid, place: Loc) -> Gfid:
-        """Copy a file with its attributes. The copy is made in `home`, and appears at `place` only when complete."""
+        """Copy a file with its attributes. The copy is made in `home`, and appears at `place` only when durable."""
         space = await self.child.statfs(ROOT, ROOT_LOC)
         if space.blocks and min(old.size, old.blocks * 512) > space.room:
             raise fail(errno.ENOSPC, self.name)
@@ -414,7 +414,17 @@ class Trash(ChangeHook):
                 raise
             finally:
                 self.child.release(fd)
+        with suppress(OSError):  # a pool with an offline disk cannot sync directories
+            await self._sync_directory(place.parent)
         return fd.gfid
+
+    async def _sync_directory(self, gfid: Gfid) -> None:
+        fd = Fd(gfid, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
+        await self.child.opendir(ROOT, Loc(gfid), fd)
+        try:
+            await self.child.fsyncdir(ROOT, fd)
+        finally:
+            self.child.release(fd)
 
     @asynccontextmanager
     async def _reading(self, gfid: Gfid) -> AsyncIterator[Fd]:
@@ -444,6 +454,7 @@ class Trash(ChangeHook):
             await self.child.fsetxattr(ROOT, copy, copied)
         mode = mode_bits.S_IMODE(old.mode) if await self._chown(copy.gfid, old.uid, old.gid) else old.mode & 0o777
         await self.child.fsetattr(ROOT, copy, NewAttributes(mode, atime_ns=old.atime_ns, mtime_ns=old.mtime_ns))
+        await self.child.fsync(ROOT, copy)
         await self.child.flush(ROOT, copy)
 
     async def _record_directory(self, call: Call, old: Iatt, path: str) -> None:
@@ -555,15 +566,16 @@ class Trash(ChangeHook):
     # --- expiry -------------------------------------------------------------------------------------------------------
     # It runs as root in directories that users own, so it goes by gfids: a path could lead through a symlink.
 
-    async def _allocating(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
+    async def _allocating(self, name: str, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
         """Run a fop that needs space. The trash gives way shortly before the volume is full, or else after ENOSPC.
 
         The error alone would come too late: a mirror reports none if only one replica is full, and degrades instead.
+        Only `mkdir` waits for the error, because a restore creates directories and must not expire its own items.
         """
         data = args[2] if len(args) > 2 else None
         needed = len(data) if isinstance(data, bytes | bytearray | memoryview) else ENTRY_BYTES
         self._unchecked_bytes -= needed
-        if self._unchecked_bytes < 0:
+        if self._unchecked_bytes < 0 and name != "mkdir":
             await self._check_space(needed)
         try:
             return await fop(*args, **kwargs)
