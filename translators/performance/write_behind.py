@@ -45,6 +45,9 @@ SYNCHRONOUS = os.O_APPEND | os.O_SYNC | os.O_DSYNC | getattr(os, "O_DIRECT", 0)
 """The flags of writes that are never deferred. An append needs the offset that only the child knows."""
 INDEPENDENT_FOPS = frozenset(("getxattr", "fgetxattr", "access", "readlink", "statfs", "opendir", "readdir"))
 """The fops that neither see nor affect a pending write."""
+TRANSACTION_FOPS = frozenset(("xattrop", "fxattrop", "finodelk"))
+"""The fops with which a translator above brackets writes whose outcome it must know. A mirror would count a deferred
+write as stored on this replica, and a cipher could not repair the last block after a failed one."""
 
 
 @attrs.define(eq=False)
@@ -96,7 +99,7 @@ class WriteBehind(OptIn):
     raises the error, so check the result of `close`.
 
     The first write to an open file is not deferred, nor is one with O_APPEND, O_SYNC, O_DSYNC or O_DIRECT. Below a
-    mirror no write is deferred.
+    mirror or a cipher no write is deferred.
     """
 
     window: int = option(size(low=4096, high=1 << 30), default=8 << 20, help="the most bytes that may be pending")
@@ -104,8 +107,8 @@ class WriteBehind(OptIn):
     _pending: list[_Write] = attrs.field(init=False, factory=list, repr=False)
     """In the order of their acknowledgement."""
     _files: dict[Gfid, list[_OpenFile]] = attrs.field(init=False, factory=dict, repr=False)
-    _is_replica: bool = attrs.field(init=False, default=False, repr=False)
-    """A mirror above has sent an xattrop. It would count a deferred write as stored on this replica."""
+    _writes_through: bool = attrs.field(init=False, default=False, repr=False)
+    """One of the `TRANSACTION_FOPS` has arrived, so no write is deferred any more."""
 
     def warnings(self) -> Sequence[str]:
         cluster = cluster_above(self) if self.active else None
@@ -127,7 +130,7 @@ class WriteBehind(OptIn):
 
     async def _after_writes(self, fop: str, *args: Any, **kwargs: Any) -> Any:
         """Forward a fop once the writes that it could see or overtake are done. Later writes do not delay it."""
-        self._is_replica |= fop in ("xattrop", "fxattrop")
+        self._writes_through |= fop in TRANSACTION_FOPS
         targets = [each for each in (*args, *kwargs.values()) if isinstance(each, Fd | Loc)]
         gfids = {each.gfid for each in targets}
         any_file = fop == "readdirp" or NULL_GFID in gfids or any(isinstance(t, Loc) and t.named for t in targets)
@@ -169,7 +172,7 @@ class WriteBehind(OptIn):
         while self._pending and not self._has_space(len(data)):
             await self._pending[0].done
         _raise_deferred(file)
-        is_plain = not ((flags | fd.flags) & SYNCHRONOUS or call.xdata or call.pid < 0 or self._is_replica)
+        is_plain = not ((flags | fd.flags) & SYNCHRONOUS or call.xdata or call.pid < 0 or self._writes_through)
         fits = 0 < len(data) <= self.window and 0 <= offset <= OFFSET_MAX - len(data)
         if is_plain and fits and file.has_written and (file.iatt is not None or not call.attributes):
             self._defer(call, fd, data, offset)

@@ -9,8 +9,8 @@ import pytest
 
 import volgraph
 from volgraph.graph import Translator, features_of, link
-from volgraph.testing import SimNetwork, run, simulated
-from volgraph.translators import Afr, Client, Memory, PassThrough, ReadAhead, Server, WriteBehind
+from volgraph.testing import SimNetwork, check_in_mirror, run, simulated
+from volgraph.translators import Afr, Cipher, Client, Memory, PassThrough, ReadAhead, Server, Trash, WriteBehind
 from volgraph.volspec import SpecError, parse
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -146,6 +146,52 @@ async def test_below_a_mirror_a_failed_write_is_blamed_and_healed():
 
         async with volgraph.Volume(vol.graph.subgraph(distant)).open("/f") as copy:
             assert await copy.read() == b"ab"
+
+
+@pytest.mark.parametrize("cls", [WriteBehind, ReadAhead])
+def test_it_is_safe_in_and_above_a_mirror(cls):
+    check_in_mirror(lambda child: cls("node", [child], active=True), examples=2)
+
+
+@pytest.fixture
+def encrypted(tmp_path):
+    (tmp_path / "key").write_text("11" * 32)
+    return lambda child: Cipher("cipher", [child], key_file=str(tmp_path / "key"))
+
+
+def test_it_is_safe_on_top_of_a_trash_a_cipher_and_a_mirror(encrypted):
+    check_in_mirror(lambda child: buffered(Trash("trash", [encrypted(child)])), positions=["above"], examples=1)
+
+
+async def test_below_a_cipher_a_full_disk_leaves_the_earlier_data_readable(encrypted):
+    async with volgraph.open(encrypted(buffered(Memory("brick", size_limit=MIB)))) as vol:
+        with pytest.raises(OSError) as caught:
+            async with vol.open("/f", "w") as file:
+                await file.write(b"old")
+                await file.pwrite(bytes(MIB - 8 * KIB), 8 * KIB)
+
+        assert caught.value.errno == errno.ENOSPC
+        assert (await vol.read_bytes("/f")).startswith(b"old")
+
+
+def test_a_deferred_error_in_a_server_reaches_the_close_of_its_client():
+    async def main():
+        network, distant = SimNetwork(0), Distant("distant", [Memory("brick")])
+        server = Server("server", [buffered(distant)], listen_port=1, auth={"behind": "*"})
+        client = Client("client", remote_host="host", remote_port=1, remote_subvolume="behind")
+        async with (
+            volgraph.Graph(server, simulated(0, "host", network)),
+            volgraph.open(client, seams=simulated(0, "a", network)) as vol,
+        ):
+            distant.refuses_from = 1
+            file = await vol.open("/f", "w")
+            await file.write(b"a")
+            await file.write(b"b")
+            with pytest.raises(OSError) as caught:
+                await file.close()
+            return caught.value.errno
+
+    assert run(main, 0).value == errno.ENOSPC
 
 
 @pytest.mark.parametrize("seed", range(10))
