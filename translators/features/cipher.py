@@ -80,8 +80,9 @@ class Cipher(BlockTransform, Diagnosable):
         end-volume
 
     It needs `pip install 'volgraph[cipher]'`, and `volgraph keygen FILE` creates the key. The child must be empty at
-    first. The node works above a mirror and as one of its replicas. A wrong key stops the start, and reading damaged
-    data fails with EBADMSG. The format has had no cryptographic review.
+    first. The node works above a mirror and as one of its replicas. A wrong key stops the start, or keeps the node
+    offline if the child comes online later. Reading damaged data fails with EBADMSG. The format has had no
+    cryptographic review.
     """
 
     key_file: str | None = option(path, default=None, help="a file with the key, as written by volgraph keygen")

@@ -187,3 +187,45 @@ def test_imports_between_top_level_directories_are_absolute_and_others_have_at_m
 
     assert [str(each) for each in relative if each.importer.parts[0] != each.imported.parts[0]] == []
     assert [str(each) for each in relative if each.dots > 2] == []
+
+
+PUBLIC_API_ONLY = {
+    "translators/features/cipher.py": ("volgraph.translators.common.encryption",),
+    "translators/features/trash.py": (),
+    "translators/performance/read_ahead.py": ("volgraph.translators.performance.pass_through",),
+    "translators/performance/write_behind.py": ("volgraph.translators.performance.pass_through",),
+}
+"""The translators that a plugin author could have written, each with the other modules that are part of it."""
+
+
+@cache
+def documented_names() -> set[str]:
+    """Return the full names that the reference documents."""
+    api = "\n".join(page.read_text() for page in (ROOT / "docs/reference/api").iterdir())
+    names = set(re.findall(r"^::: (\S+)$", api, re.MULTILINE))
+    kinds = re.findall(r"`(\w+)[`(]", (ROOT / "docs/reference/options.md").read_text())
+    reexported = {f"volgraph.graph.{name.split('.')[1]}" for name in names if name.count(".") == 1}
+    return names | reexported | {f"volgraph.graph.options.{kind}" for kind in kinds}
+
+
+@pytest.mark.parametrize("translator", PUBLIC_API_ONLY)
+def test_a_built_in_translator_uses_only_the_public_api(translator):
+    parts = PUBLIC_API_ONLY[translator]
+    for file in Path(translator), *(modules()[part] for part in parts):
+        nodes, package = syntax_of(file), module_name(file).rpartition(".")[0]
+        imported = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
+        for node in (node for node in nodes if isinstance(node, ast.ImportFrom)):
+            source = resolve_name("." * node.level + (node.module or ""), package)
+            imported |= {f"{source}.{alias.name}" for alias in node.names}
+        ours = {name for name in imported if name.startswith("volgraph") and not name.startswith(parts)}
+        attributes = [node for node in nodes if isinstance(node, ast.Attribute) and re.match("_[a-z]", node.attr)]
+        defined = {
+            *(node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)),
+            *(node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)),
+            *(node.attr for node in attributes if isinstance(node.ctx, ast.Store)),
+            "_replace",  # public in a named tuple
+        }
+
+        assert ours
+        assert ours - documented_names() == set()
+        assert {node.attr for node in attributes} - defined == set()

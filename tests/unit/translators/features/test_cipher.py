@@ -1,21 +1,19 @@
 """features/cipher on one brick: the stored form, damage, keys and options."""
 
-import ast
 import errno
-import inspect
 import os
 import random
 import shutil
 import tempfile
-from importlib import import_module
 
+import anyio
 import pytest
 
 import volgraph
 from tests.support.cases import soak
 from tests.support.waiting import until
 from volgraph import SpecError, testing
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, State
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, State, Translator
 from volgraph.graph.status import Code, Impact
 from volgraph.translators import Afr, Cipher, Memory, Posix, Unify
 from volgraph.translators.base import Files
@@ -60,19 +58,6 @@ def test_the_cipher_keeps_every_contract(secrets, disk, brick):
         return Memory("brick") if brick == "memory" else Posix("brick", directory=tempfile.mkdtemp(dir=disk))
 
     testing.check_conformance(lambda child: Cipher("cipher", [child], **secrets["key"]), brick=new_brick)
-
-
-def test_the_cipher_uses_only_the_public_api_and_its_format():
-    public = {"graph", "graph.admin", "graph.options", "graph.status", "translators.base"}
-    source = ast.parse(inspect.getsource(import_module(Cipher.__module__)))
-    imports = [node for node in ast.walk(source) if isinstance(node, ast.ImportFrom)]
-    names = [f"{node.module}.{alias.name}" for node in imports for alias in node.names]
-    ours = {name.removeprefix("volgraph.") for name in names if name.startswith("volgraph.")}
-    others = {name for name in ours if name.rpartition(".")[0] not in public}
-
-    assert not any(node.level for node in imports)
-    assert others
-    assert all(name.startswith("translators.common.encryption") for name in others)
 
 
 @pytest.mark.parametrize("size", [0, 1, 4096, 10000, (2 << 20) + 5])
@@ -219,6 +204,29 @@ async def test_a_child_that_returns_with_another_key_stays_offline(secrets):
         brick.restart()
         await until(lambda: leg.state is State.UP)
         assert leg.diagnose() == ()
+
+
+@pytest.mark.virtual_time
+async def test_a_wrong_key_for_a_slow_remote_child_keeps_the_node_offline(secrets):
+    class Slow(Translator):
+        remote = True
+
+        def notify(self, event):
+            self.tasks.start(self.notify_later(event))
+
+        async def notify_later(self, event):
+            await anyio.sleep(2)
+            super().notify(event)
+
+    first = Memory("brick")
+    async with volgraph.open(Cipher("cipher", [first], **secrets["key"])) as vol:
+        await vol.write_bytes("/f", TEXT)
+    cipher = Cipher("cipher", [Slow("slow", [Memory("brick", store=first.store)])], **secrets["other key"])
+    async with Graph(cipher):
+        await anyio.sleep(10)
+
+        assert cipher.state is State.DOWN
+        assert "wrong key" in cipher.down_reason
 
 
 async def test_opening_waits_for_the_check_of_a_child_that_was_down(secrets):
