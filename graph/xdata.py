@@ -22,7 +22,7 @@ These are volgraph's own, without the prefix `volgraph.`. A GlusterFS brick know
     missed                 xattrop, get/removexattr   journal page    afr               brick
     missed-name            getxattr of the root       entry name      afr               brick
     missed-partial         getxattr of the root       any             (reply only)      distribute
-    nameless               link                       any             unify             posix
+    nameless               link, get/removexattr      any, page       unify             posix
     settle                 lookup                     bit set         afr               afr below it
     status                 getxattr of the root       JSON            status            server
     stood                  unlink, rmdir, rename      pre-images      afr               brick
@@ -153,7 +153,10 @@ MOVED_BY_FSCK = -1
 """The value of `MOVED_OUT_OF_BAND_KEY` if fsck moved the directory to `lost+found`. Any other location is preferred."""
 
 NAMELESS_KEY = "volgraph.nameless"
-"""In the xdata of a `link` by root: the file may have lost its last name out of band, but still has its handle."""
+"""In the xdata of a `link` by root: the file may have lost its last name out of band, but still has its handle.
+
+Also a virtual xattr of the root that lists and removes such files; see `translators.common.nameless`.
+"""
 
 HOLDER_KEY = "volgraph.holder"
 """In the xdata of a `statfs` of a file: a unify reports the space of the child that holds it, and that child's name."""
