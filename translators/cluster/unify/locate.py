@@ -28,6 +28,7 @@ from volgraph.graph import (
     LookedUp,
     Outcome,
     ReadyReply,
+    ReplyFuture,
     Translator,
     fail,
     fan_out,
@@ -338,6 +339,8 @@ class Opened:
     flags: int = os.O_RDWR
     noted: bool = False
     """The file is already in `Members.written`, so the next write need not add it."""
+    following: ReplyFuture[None] | None = None
+    """Set while a call checks whether the fd must be reopened, and resolved afterwards."""
 
 
 def opened(members: Members, fd: Fd, flags: int, place: Translator, since: int) -> None:
@@ -448,14 +451,23 @@ async def _with_lock(
 
 
 async def _follow(members: Members, fd: Fd, place: Translator, since: int) -> None:
-    """Reopen `fd` on `place` if it is open on another node, or on the old copy of a migrated file."""
-    state: Opened | None = fd.slots.get(members.unify)
+    """Reopen `fd` on `place` if it is open on another node, or on the old copy of a migrated file.
+
+    Concurrent calls on one fd take turns, or each would reopen it.
+    """
+    while (state := fd.slots.get(members.unify)) is not None and state.following is not None:
+        await state.following
     if state is None:
         return
-    if state.lease.place is not place or await _has_moved(members, fd, place):
-        state.lease.place.release(fd)
-        await place.open(members.own_call(), Loc(fd.gfid), state.flags & FOR_REOPENING, fd)
-    opened(members, fd, state.flags, place, since)
+    state.following = done = ReplyFuture[None]()
+    try:
+        if state.lease.place is not place or await _has_moved(members, fd, place):
+            state.lease.place.release(fd)
+            await place.open(members.own_call(), Loc(fd.gfid), state.flags & FOR_REOPENING, fd)
+        opened(members, fd, state.flags, place, since)
+    finally:
+        state.following = None
+        done.resolve(None)
 
 
 async def _has_moved(members: Members, fd: Fd, place: Translator) -> bool:
