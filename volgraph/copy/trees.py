@@ -37,6 +37,9 @@ if TYPE_CHECKING:
 BLOCK_BYTES = 512
 """The unit of `st_blocks`."""
 
+PLACED_BYTES_MIN = 1 << 20
+"""A pool is told the size of files from this size on. Smaller ones are cheap to move if their disk fills up."""
+
 
 def bytes_in(st: os.stat_result) -> int:
     """Return the minimum space that a copy of this file needs. Holes need none."""
@@ -585,7 +588,24 @@ class VolumeTree:
             raise
         begun(made)
         async with file:
+            if needs >= PLACED_BYTES_MIN and made is not None:
+                await self._place(file, needs)
             yield VolumeWriter(file)
+
+    async def _place(self, file: File, needs: int) -> None:
+        """If a new file is on a disk of a pool that is too small for it, allocate its space, which moves it.
+
+        Other files are not preallocated, since that would turn off compression on Btrfs.
+        """
+        with suppress(OSError):  # if the file does not fit anywhere, a write reports that
+            space = await self._space_for(Loc(file._fd.gfid))
+            if HOLDER_KEY in (space.xdata or ()) and space.room < needs:
+                await file.allocate(0, needs, keep_size=True)
+
+    async def _space_for(self, file: Loc) -> Space:
+        """Return the space of the volume or, in a pool, of the disk that stores the file."""
+        caller = self.volume._caller
+        return await caller.wind(caller.top.statfs, caller.call.with_xdata({HOLDER_KEY: 1}), file)
 
     async def _create_or_truncate(
         self, path: str, follow: bool, needs: int, only_new: bool, keeps: bool
@@ -610,8 +630,7 @@ class VolumeTree:
             old = await self.stat(path, follow)
             more = growth(old, needs) if mode_bits.S_ISREG(old.st_mode) else 0
             if more > 0:
-                caller, place = self.volume._caller, await self.volume._paths.find(path)
-                space = await caller.wind(caller.top.statfs, caller.call.with_xdata({HOLDER_KEY: 1}), place.loc)
+                space = await self._space_for((await self.volume._paths.find(path)).loc)
                 if more > (free := free_in_volume(space)):
                     holder = (space.xdata or {}).get(HOLDER_KEY)
                     name = holder.decode(errors="replace") if isinstance(holder, bytes) else ""

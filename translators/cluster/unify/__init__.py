@@ -26,6 +26,7 @@ Modules, in reading order:
     readdir        directory listings
     entry_ops      create, link, unlink, mkdir, rmdir and rename, and the order of their steps
     scheduler      placement of new files
+    overflow       moves a file that has outgrown its disk
     intents        write-ahead records and entry locks
     transaction    runs entry operations, and recovers them after a failed step or a client crash
     leases         placement leases, which keep cached locations valid

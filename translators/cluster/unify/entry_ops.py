@@ -238,6 +238,7 @@ class Create(NewFile):
 
     def when_made(self, gfid: Gfid, child: Translator, lease: Lease | None) -> None:
         self.fd.gfid = gfid
+        self.members.inodes[gfid].created_at = self.loc
         opened_under(self.members, self.fd, self.flags | os.O_CREAT, lease or Lease(child, held=False))
 
     async def when_taken(self, error: OSError, since: int) -> Made:

@@ -8,7 +8,7 @@ its data child.
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -64,6 +64,7 @@ from .locate import (
 )
 from .members import Members, for_one_node
 from .membership import verify_members
+from .overflow import Overflow
 from .under_afr import noting_blame
 
 R = TypeVar("R")
@@ -83,6 +84,7 @@ class FileOps(Translator):
     """The part of `Unify` that forwards fops unchanged: to a file's data child, or to the namespace for a directory."""
 
     members: Members = attrs.field(init=False, repr=False)
+    _overflow: Overflow = attrs.field(init=False, repr=False)
 
     @property
     def _not_open(self) -> Opened:
@@ -99,6 +101,16 @@ class FileOps(Translator):
         """Like `_at_fd`, for a fop that modifies data. The next flush or fsync then updates the location record."""
         self.members.written.add(fd.gfid)
         return at_fd(self.members, call, fd, wind)
+
+    def _growing(self, fop: Callable[[], Awaitable[R]], fd: Fd, at: int, length: int) -> Awaitable[R]:
+        """Call a fop that needs space for a range of a file. If its disk is full, move the file and call it again."""
+        try:
+            answer = fop()
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            return self._overflow.retry(error, fop, fd, at, length)
+        return answer if isinstance(answer, ReadyReply) else self._overflow.guard(answer, fop, fd, at, length)
 
     async def readlink(self, call: Call, loc: Loc, size: int) -> Target:
         """Read a symlink. If the data child is offline, read the namespace entry, which has the same target."""
@@ -154,11 +166,17 @@ class FileOps(Translator):
         except KeyError:
             state = self._not_open
         if not (lease := state.lease).held:
-            return self._write(call, fd, data, offset, flags)
+            return self._growing(partial(self._write, call, fd, data, offset, flags), fd, offset, len(data))
         if not state.noted:
             state.noted = True
             self.members.written.add(fd.gfid)
-        answer = lease.place.writev(call, fd, data, offset, flags)
+        try:
+            answer = lease.place.writev(call, fd, data, offset, flags)
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            again = partial(self._write, call, fd, data, offset, flags)
+            return self._overflow.retry(error, again, fd, offset, len(data))
         if isinstance(answer, ReadyReply):
             return answer
         return self._counted_write(answer, call, fd, data, offset, flags)
@@ -170,7 +188,8 @@ class FileOps(Translator):
         self, answer: Awaitable[Written], call: Call, fd: Fd, data: Buffer, offset: int, flags: int
     ) -> Awaitable[Written]:
         lease: Lease = fd.slots[self].lease
-        return lease.counted(answer, lambda: self._write(call, fd, data, offset, flags))
+        again = partial(self._write, call, fd, data, offset, flags)
+        return self._overflow.guard(lease.counted(answer, again), again, fd, offset, len(data))
 
     async def truncate(self, call: Call, loc: Loc, size: int) -> Changed:
         async def cut(place: Translator, loc: Loc) -> Changed:
@@ -184,14 +203,18 @@ class FileOps(Translator):
     def ftruncate(self, call: Call, fd: Fd, size: int) -> Awaitable[Changed]:
         return self._writing(call, fd, lambda place, _: place.ftruncate(call, fd, size))
 
-    def fallocate(self, call: Call, fd: Fd, flags: int, offset: int, length: int) -> Awaitable[Changed]:
-        return self._writing(call, fd, lambda place, _: place.fallocate(call, fd, flags, offset, length))
+    async def fallocate(self, call: Call, fd: Fd, flags: int, offset: int, length: int) -> Changed:
+        if offset == 0:
+            await self._overflow.before_allocation(fd, length)
+        fop = partial(self._writing, call, fd, lambda place, _: place.fallocate(call, fd, flags, offset, length))
+        return await self._growing(fop, fd, offset, length)
 
     def discard(self, call: Call, fd: Fd, offset: int, length: int) -> Awaitable[Changed]:
         return self._writing(call, fd, lambda place, _: place.discard(call, fd, offset, length))
 
     def zerofill(self, call: Call, fd: Fd, offset: int, length: int) -> Awaitable[Changed]:
-        return self._writing(call, fd, lambda place, _: place.zerofill(call, fd, offset, length))
+        fop = partial(self._writing, call, fd, lambda place, _: place.zerofill(call, fd, offset, length))
+        return self._growing(fop, fd, offset, length)
 
     def seek(self, call: Call, fd: Fd, offset: int, what: int) -> Awaitable[Sought]:
         return self._at_fd(call, fd, lambda place, _: place.seek(call, fd, offset, what))
@@ -209,12 +232,11 @@ class FileOps(Translator):
                 raise fail(errno.EXDEV, f"{self.name}: the files are on {source.name} and {target.name}")
             return await source.copy_file_range(call, fd_in, offset_in, fd_out, offset_out, length, flags)
 
-        return await at_fd(
-            self.members,
-            call,
-            fd_in,
-            lambda source, _: self._writing(call, fd_out, lambda target, _: copy(source, target)),
-        )
+        def from_source(source: Translator, _: Loc) -> Awaitable[Copied]:
+            return self._writing(call, fd_out, lambda target, _: copy(source, target))
+
+        # `length` is only an upper bound, and often far beyond the end of the source
+        return await self._growing(partial(self._at_fd, call, fd_in, from_source), fd_out, offset_out, 0)
 
     def flush(self, call: Call, fd: Fd) -> Awaitable[Acknowledged]:
         async def flush_and_record(place: Translator, _: Loc) -> Acknowledged:

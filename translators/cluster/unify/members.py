@@ -17,6 +17,7 @@ from volgraph.graph import (
     Fd,
     Gfid,
     Inodes,
+    Loc,
     Outcome,
     ReplyFuture,
     State,
@@ -135,6 +136,12 @@ class InodeState:
     """An operation on the object is in progress or was interrupted."""
     only_listed: bool = False
     """The location came from a listing, which does not check for intents."""
+    created_at: Loc | None = None
+    """For a file that this client created: its name at that time."""
+    overflows: int = 0
+    """How often this client has moved the file off a full disk."""
+    stays_until: float = 0.0
+    """After such a move has failed: the earliest time for another attempt."""
 
 
 class Members:

@@ -67,6 +67,7 @@ from .members import Members
 from .membership import note_too_few_copies, verify_members
 from .mirrors import has_too_few
 from .ondisk import listed, refuse_reserved
+from .overflow import Overflow
 from .problems import too_few_replicas
 from .scheduler import (
     POLICIES,
@@ -179,6 +180,7 @@ class Unify(FileOps):
     def __attrs_post_init__(self) -> None:
         self.members = Members(self, as_node(self.namespace))  # the option lets None through
         self._scheduler = Scheduler(self.members, self._policy(), self.read_only_subvolumes)
+        self._overflow = Overflow(self.members, self._scheduler)
         too_few = self._has_too_few if self.scheduler == "switch" else None
         self._admin = UnifyAdmin(self.members, self._scheduler, self._refresh_members, too_few)
         if self.scheduler == "switch":
@@ -487,7 +489,7 @@ class Unify(FileOps):
         return self._change(file_ops.fsetattr(self.members, call, fd, new))
 
     async def statfs(self, call: Call, loc: Loc) -> Space:
-        """Return the sum over the children that are up or, with `HOLDER_KEY`, the space of a file's data child."""
+        """Return the total of the children that are up or, with `HOLDER_KEY`, the space of a file's data child."""
         if call.asked(HOLDER_KEY) is not None and loc.gfid != ROOT_GFID:
             data_child, _ = await place_of(self.members, call, loc)
             space = await data_child.statfs(call.with_xdata(None), ROOT_LOC)
