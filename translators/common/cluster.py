@@ -10,7 +10,20 @@ from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, TypeVar
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Checksums, Fd, Iatt, Outcome, Space, Translator, fail, fan_out
+from volgraph.graph import (
+    ROOT_GFID,
+    ROOT_LOC,
+    Call,
+    Checksums,
+    Fd,
+    Iatt,
+    Outcome,
+    Space,
+    Translator,
+    children_first,
+    fail,
+    fan_out,
+)
 from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import read_in_full
 from volgraph.graph.types import NAME_BYTES_MAX
@@ -172,9 +185,15 @@ def reply_of_all(outcomes: Sequence[Outcome[R]]) -> R:
 def total_space(outcomes: Sequence[Outcome[Space]]) -> Space:
     """Return the total space of the children that replied, in the block size of the first of them.
 
-    If none replied, raise `first_error`, or ENOTCONN if there is no error.
+    A local file system counts once, however many children are on it. The fsid of a remote one proves nothing: XFS, for
+    example, derives it from the device number. If none replied, raise `first_error`, or ENOTCONN if there is no error.
     """
-    spaces = [outcome.value for outcome in outcomes if outcome.value is not None]
+    distinct = dict[object, Space]()
+    for outcome in outcomes:
+        if (space := outcome.value) is not None:
+            is_known = space.fsid and not any(node.remote for node in children_first(outcome.child))
+            distinct.setdefault((space.fsid, space.blocks) if is_known else outcome.child, space)
+    spaces = [*distinct.values()]
     if not spaces:
         raise first_error(outcomes) or fail(errno.ENOTCONN)
     unit = spaces[0].frsize or 1

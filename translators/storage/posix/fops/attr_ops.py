@@ -282,7 +282,7 @@ class AttributeFops:
                 st.f_files,
                 st.f_ffree,
                 st.f_favail,
-                st.f_fsid,
+                st.f_fsid or self.node.brick.device,  # FUSE and NFS report none
                 st.f_flag,
                 st.f_namemax,
             )
