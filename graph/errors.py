@@ -48,6 +48,7 @@ UNUSABLE: Mapping[int | None, str] = {
     errno.EXDEV: "it is a mount point or a Btrfs subvolume, which a brick does not enter",
     errno.E2BIG: "its extended attributes leave no space for a gfid: remove the largest on the brick",
     errno.EPERM: "it cannot be given a gfid: clear its immutable or append-only flag on the brick (chattr -ia)",
+    errno.EACCES: "it belongs to another user and is not readable: change its owner or mode on the brick",
 }
 """The errors of a lookup that concern one intact directory entry, with their causes. A listing or a heal reports that
 entry and continues. It must not treat the entry as missing."""

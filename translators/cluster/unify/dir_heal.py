@@ -8,8 +8,9 @@ removed is resurrected.
 from __future__ import annotations
 
 import errno
+import os
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from volgraph.graph import (
@@ -23,6 +24,7 @@ from volgraph.graph import (
     NewAttributes,
     Outcome,
     Translator,
+    children_first,
     fan_out,
 )
 from volgraph.graph._attrs import define, field
@@ -92,28 +94,39 @@ def _missing(entry: Iatt, outcomes: Sequence[Outcome[LookedUp]]) -> list[Transla
     return [outcome.child for outcome in outcomes if outcome.errno in ABSENT]
 
 
-def _differing(entry: Iatt, outcomes: Sequence[Outcome[LookedUp]]) -> list[Translator]:
-    """Return the children on which the directory has a different mode or owner.
+def _differing(entry: Iatt, outcomes: Sequence[Outcome[LookedUp]]) -> dict[Translator, NewAttributes]:
+    """Return the children on which the directory has the wrong mode or owner, each with the right ones.
 
     The root is exempt: its mode and owner are up to the administrator of each brick.
     """
     if entry.gfid == ROOT_GFID:
-        return []
-    return [
-        outcome.child
-        for outcome in outcomes
-        if outcome.value is not None and _mode_and_owner(outcome.value.iatt) != _mode_and_owner(entry)
-    ]
+        return {}
+    held = {outcome.child: outcome.value.iatt for outcome in outcomes if outcome.value is not None}
+    wanted = {child: _wanted(entry, child, iatt) for child, iatt in held.items()}
+    return {child: new for child, new in wanted.items() if new != _mode_and_owner(held[child])}
 
 
 def _mode_and_owner(iatt: Iatt) -> NewAttributes:
     return NewAttributes(mode=stat.S_IMODE(iatt.mode), uid=iatt.uid, gid=iatt.gid)
 
 
+def _wanted(entry: Iatt, child: Translator, held: Iatt) -> NewAttributes:
+    """Return the mode and owner that a child's directory should have.
+
+    It keeps a group that this process is not in. The namespace cannot record that group (see `adopt`), and the process
+    could not give it back.
+    """
+    is_local = not any(node.remote for node in children_first(child))
+    keeps_group = is_local and os.geteuid() != 0 and held.gid not in (os.getegid(), *os.getgroups())
+    return NewAttributes(mode=stat.S_IMODE(entry.mode), uid=entry.uid, gid=held.gid if keeps_group else entry.gid)
+
+
 async def _heal(
-    members: Members, loc: Loc, entry: Iatt, missing: list[Translator], differing: list[Translator]
+    members: Members, loc: Loc, entry: Iatt, missing: list[Translator], differing: Mapping[Translator, NewAttributes]
 ) -> None:
-    await fan_out(differing, Translator.setattr, members.own_call(), Loc(entry.gfid), _mode_and_owner(entry))
+    for child, wanted in differing.items():
+        with suppress(OSError):
+            await child.setattr(members.own_call(), Loc(entry.gfid), wanted)
     if missing and loc.named:
         await change_names(members, (loc,), lambda: heal_missing(members, loc, entry))
 
@@ -185,6 +198,8 @@ class MisplacedDirectories:
 
 UNREADABLE = dict(UNUSABLE) | dict.fromkeys(DAMAGED, CORRUPT_ENTRY)
 """The lookup errors that concern a single entry, each with its explanation."""
+NOT_OURS = frozenset((errno.ENODATA, errno.EACCES))
+"""The lookup errors for a disk's own `lost+found`: it has no gfid, or only root can read it."""
 
 
 async def unreadable_errno(members: Members, child: Translator, loc: Loc) -> int | None:

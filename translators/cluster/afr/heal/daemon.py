@@ -436,7 +436,8 @@ class HealDaemon:
             """Skip errors that concern one directory. The heal of that directory reports them."""
             if error.errno == errno.ENOTCONN:  # part of a distribute is offline
                 return len(copies_below(child)) > 1 and afr.replicas.index[child] in afr.replicas.up
-            return error.errno in (*DAMAGED, errno.EIO, errno.EXDEV)  # a unify has lost a file; a mount hides it
+            # A unify has lost a file, a mount hides the directory, or it is another user's.
+            return error.errno in (*DAMAGED, errno.EIO, errno.EXDEV, errno.EACCES)
 
         children = afr.replicas.children_up if on is None else [afr.children[child] for child in sorted(on)]
         async for directory in walk(children, afr.replicas.own_call(), skips=skips):

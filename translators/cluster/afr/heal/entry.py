@@ -18,10 +18,11 @@ from typing import Any
 import anyio.lowlevel
 import attrs
 
-from volgraph.graph import NULL_GFID, Entry, Gfid, Iatt, Loc, ObjectsChanged
+from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Iatt, Loc, ObjectsChanged
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.healing import Conflict
+from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.replies import FILE
 from volgraph.translators.common.cluster import is_conflict_copy
 from volgraph.translators.common.missed_changes import LACKED, PreImage
@@ -546,15 +547,17 @@ class DirectoryHeal:
     async def _skip_unusable(self, adoption: Adoption) -> None:
         """Report the entries that a brick cannot use, and leave their names unchanged on every replica.
 
-        A mount point at a name that the volume does not use is not part of the volume, and only gets a warning. Any
-        other such entry is or hides data that is not replicated, so the directory stays pending.
+        A mount point or the disk's own `lost+found`, at a name that the volume does not use, is not part of the volume
+        and only gets a warning. Any other such entry is or hides data that is not replicated, so the directory stays
+        pending.
         """
         afr = self.healing.afr
         for name, errors in sorted(adoption.unusable.items()):
             is_used = bool(self.holders.pop(name, None)) or name in adoption.without_gfid or name in self.judge.missed
             for child, code in sorted(errors.items()):
                 message = f"{_text(name)} is skipped on {self.healing.name(child)}: {UNUSABLE[code]}"
-                if is_used or code != errno.EXDEV:
+                is_foreign = code == errno.EXDEV or (self.healing.gfid == ROOT_GFID and name in NO_FILES)
+                if is_used or not is_foreign:
                     self.problems.append(message)
                     self.met_errors = True
                 elif (key := (self.healing.gfid, name, child)) not in afr.replicas.skipped_mounts:

@@ -13,13 +13,13 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 
-from volgraph.graph import NULL_GFID, Entry, Gfid, Iatt, Loc, Translator
+from volgraph.graph import NULL_GFID, Entry, Gfid, Iatt, Loc, NewAttributes, Translator
 from volgraph.graph.healing import HealReport, HealRequest, Resolution
 from volgraph.graph.helpers import entries_of
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
 
 from .. import attrs
-from ..attrs import ABSENT
+from ..attrs import ABSENT, SET_ID
 from ..backlog import LocationRecord, backlog_directory, free_name, is_at, location_of, mode_and_owner, read_backlog
 from ..intents import locked
 from ..locate import Found, object_at
@@ -119,7 +119,7 @@ async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:
             iatt = await with_gfid(members, child, loc)
             making = members.own_call({"gfid-req": iatt.gfid})
             await members.namespace.mkdir(making, loc, stat.S_IMODE(iatt.mode), 0)
-            await members.namespace.setattr(call, Loc(iatt.gfid), mode_and_owner(iatt))
+            await _record_owner(members, iatt)
             await attrs.enter(members, child, iatt.gfid)
             return ""
         if known.is_dir:
@@ -178,8 +178,22 @@ async def enter(members: Members, child: Translator, loc: Loc, iatt: Iatt) -> No
         await namespace.symlink(making, target, loc, 0)
     else:
         await namespace.mknod(making, loc, iatt.mode, iatt.rdev, 0)
-    await namespace.setattr(call, Loc(iatt.gfid), mode_and_owner(iatt))
+    await _record_owner(members, iatt)
     await attrs.enter(members, child, iatt.gfid)
+
+
+async def _record_owner(members: Members, iatt: Iatt) -> None:
+    """Give a new namespace entry the mode and owner of its object.
+
+    An unprivileged namespace cannot record another user, or a group that its user is not in. The entry then keeps its
+    own owner, and a file's entry gets no set-id bits, which would now grant that owner's rights.
+    """
+    call, loc = members.own_call(), Loc(iatt.gfid)
+    try:
+        await members.namespace.setattr(call, loc, mode_and_owner(iatt))
+    except PermissionError:
+        mode = stat.S_IMODE(iatt.mode) & ~(0 if iatt.is_dir else SET_ID)
+        await members.namespace.setattr(call, loc, NewAttributes(mode=mode))
 
 
 # --- files replaced out of band ---------------------------------------------------------------------------------------

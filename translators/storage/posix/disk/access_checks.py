@@ -20,7 +20,7 @@ from volgraph.translators.storage import permissions
 from volgraph.translators.storage import permissions as acls
 
 from .brick import Brick
-from .paths import Found, Where, itself
+from .paths import READ_DIRECTORY, Found, Where, itself
 
 
 @define
@@ -200,6 +200,21 @@ def may_read(brick: Brick, call: Call, at: Where) -> bool:
 def may_search(brick: Brick, call: Call, fd: int) -> bool:
     """Return whether the caller may search the directory. Without that permission a listing shows only names."""
     return exempt(brick, call) or permissions.allows(call, open_directory(brick, fd), permissions.SEARCH)
+
+
+def is_closed_to_healers(brick: Brick, found: Found) -> bool:
+    """Return whether this is a directory that the brick can neither read nor make readable.
+
+    For internal calls such an entry is unusable (see `UNUSABLE`), so that a heal reports it and does not walk into it.
+    In an unprivileged brick, root's `lost+found` is one.
+    """
+    if brick.privileged or not found.is_dir or found.st.st_uid == os.geteuid():
+        return False
+    try:
+        brick.disk.close(brick.disk.open(found.name, READ_DIRECTORY, dir_fd=found.dir_fd))
+    except PermissionError:
+        return True
+    return False
 
 
 def object_at(brick: Brick, at: Where) -> Subject:

@@ -62,7 +62,11 @@ class ListingFops:
             (access_checks.check_anonymous if anonymous else access_checks.check_open)(
                 self.node.brick, call, found, os.O_RDONLY
             )
-        descriptor = self.node.disk.open(found.name, READ_DIRECTORY, dir_fd=found.dir_fd)
+        try:
+            descriptor = self.node.disk.open(found.name, READ_DIRECTORY, dir_fd=found.dir_fd)
+        except PermissionError as error:  # `found.name` is a path in /proc, which means nothing to the operator
+            error.filename = self.node.directory + os.fsdecode(self.node.brick.handles.path(found.gfid) or b"")
+            raise
         return OpenDirectory(descriptor, found.gfid)
 
     @retry_with_owner_access
@@ -152,13 +156,15 @@ class ListingFops:
         except FileNotFoundError:
             return None
         except OSError as error:
-            if error.errno == errno.EACCES and call.pid >= 0:  # the directory is readable but not searchable
+            if error.errno == errno.EACCES:  # the directory is readable but not searchable
+                if call.pid < 0:
+                    raise  # retried with the owner's permissions
                 return Entry(name, number)
             if error.errno not in DAMAGED and error.errno not in UNUSABLE:
                 raise
             return Entry(name, number, kind)
         kind = found.st.st_mode >> 12
-        if found.gfid == NULL_GFID:
+        if found.gfid == NULL_GFID or (call.pid < 0 and access_checks.is_closed_to_healers(self.node.brick, found)):
             return Entry(name, number, kind)
         iatt = found.iatt
         answers = self.xdata.about(call, iatt, found.where, (slot.gfid, name)) if call.xdata else None
