@@ -48,7 +48,7 @@ from ..backlog import (
     replay_backlog,
     set_location,
 )
-from ..dir_heal import UNREADABLE, lost_and_found_objects, unreadable_errno
+from ..dir_heal import NOT_OURS, UNREADABLE, lost_and_found_objects, unreadable_errno
 from ..locate import Found, entry_at, found_at, object_or_none
 from ..members import Members
 from ..membership import note_too_few_copies, read_draining, require_its_disk, set_draining, verify_members
@@ -56,7 +56,7 @@ from ..mirrors import domains_above, has_replica_conflict, replica_count, stalen
 from ..ondisk import STAGING, is_hidden
 from ..scheduler import Scheduler
 from ..transaction import change_names, read_settled
-from .fsck import ConsistencyCheck
+from .fsck import ConsistencyCheck, free_nameless
 from .migrate import (
     NEXT_TARGET,
     ON_TWO_DISKS,
@@ -478,11 +478,12 @@ def child_named(members: Members, name: str) -> Translator:
 
 
 async def _begin(members: Members, *sources: Translator) -> None:
-    """Verify the members, replay the backlog and remove what earlier migrations left in the staging directories."""
+    """Verify the members, replay the backlog and remove what earlier migrations and out-of-band moves left behind."""
     await verify_members(members)
     members.require_current(members.namespace, *sources)
     await replay_backlog(members)
     await clear_staging(members)
+    await free_nameless(members)
 
 
 @define
@@ -699,6 +700,6 @@ class Migrator:
         try:
             return await read_settled(self.members, lambda: entry_at(self.members, self.members.own_call(), loc))
         except OSError as error:
-            if error.errno in ABSENT or error.errno == errno.ENODATA:  # ENODATA: the namespace's own lost+found
+            if error.errno in ABSENT or error.errno in NOT_OURS:
                 return None
             raise

@@ -1,9 +1,11 @@
 """The consistency check of `volgraph heal`: compare the namespace with the children, directory by directory.
 
-It repairs what needs no decision: the backlog, missing directories and location records, objects at an old path, and
-identical duplicates. Everything else is reported. Orphans are adopted only at the operator's request, because a disk
-that was offline for long has files that were deleted in the meantime. An empty namespace is rebuilt in the same way.
-Conflict copies saved by the heal of a mirror child are always adopted, as the operator has to see them to decide.
+It repairs what needs no decision: the backlog, missing directories and location records, objects at an old path,
+identical duplicates, and the space of files that a script has moved.
+
+Everything else is reported. Orphans are adopted only at the operator's request, because a disk that was offline for
+long has files that were deleted in the meantime. An empty namespace is rebuilt in the same way. Conflict copies saved
+by the heal of a mirror child are always adopted, as the operator has to see them to decide.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from time import localtime, strftime
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, State, Translator
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Fd, Gfid, Iatt, Loc, State, Translator
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Finding
 from volgraph.graph.errors import DAMAGED
@@ -24,6 +26,8 @@ from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.status import SPEC, Remedy
 from volgraph.graph.xdata import NAMELESS_KEY
 from volgraph.translators.common.cluster import Remembered, is_conflict_copy
+from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
+from volgraph.translators.common.nameless import Nameless, list_nameless, remove_nameless
 
 from .. import dir_heal
 from ..attrs import ABSENT
@@ -37,7 +41,7 @@ from ..backlog import (
     replay_backlog,
     write_location,
 )
-from ..dir_heal import UNREADABLE, MisplacedDirectories, lost_and_found_objects, unreadable_errno
+from ..dir_heal import NOT_OURS, UNREADABLE, MisplacedDirectories, lost_and_found_objects, unreadable_errno
 from ..intents import locked
 from ..locate import find
 from ..members import Members
@@ -50,7 +54,7 @@ from ..membership import (
     set_draining,
     verify_members,
 )
-from ..mirrors import staleness
+from ..mirrors import mirrors_in, staleness
 from ..ondisk import STAGING, is_hidden
 from ..transaction import read_settled
 from ..under_afr import remembered
@@ -144,6 +148,8 @@ class ConsistencyCheck:
         for gfid, (loc, location, data_child) in self._older.items() if self.change else ():
             with suppress(OSError):
                 await self._update_location(gfid, loc, location, data_child)
+        if self.change and self.below == b"/":
+            await free_nameless(members)
         return self.found
 
     async def _walk(self, visit: Callable[[Gfid, bytes], Awaitable[list[tuple[Gfid, bytes]]]]) -> None:
@@ -320,7 +326,7 @@ class ConsistencyCheck:
             try:
                 reply = await members.namespace.lookup(members.own_call({members.keys.location: 0}), loc)
             except OSError as error:
-                if error.errno == errno.ENOENT or (error.errno == errno.ENODATA and is_lost_and_found(loc)):
+                if error.errno == errno.ENOENT or (error.errno in NOT_OURS and is_lost_and_found(loc)):
                     continue
                 raise
             found[entry.name] = reply.iatt, LocationRecord.of(members, reply)
@@ -628,6 +634,38 @@ class ConsistencyCheck:
                 await self._note_not_empty(child)
                 if not self._is_rolled_back(new, path, location, child, held):
                     await write_location(members, gfid, child, held)
+
+
+async def free_nameless(members: Members) -> None:
+    """Free the space of files that were removed from a disk out of band, as by a script that moves them to another.
+
+    Such a file stays if the volume still lists it and has no complete version elsewhere, since `heal --adopt` can then
+    restore it. A mirror decides for itself about the files that one of its replicas lacks.
+    """
+    call = members.own_call()
+    for child in (each for each in members.children_up if not mirrors_in(each)):
+        files = list[Nameless]()
+        with suppress(OSError):  # the child keeps no handles, or cannot list them
+            files = await list_nameless(child, call)
+        for file in files:
+            with suppress(OSError):  # the next heal retries
+                if await _is_superseded(members, child, file):
+                    await remove_nameless(child, call, file.gfid)
+
+
+async def _is_superseded(members: Members, child: Translator, old: Nameless) -> bool:
+    """Return whether the volume has removed a file, or has the same or a later version, synced, on another child."""
+    call, loc = members.own_call(), Loc(old.gfid)
+    if not await is_at(members, members.namespace, old.gfid, loc):
+        return True
+    found = await read_settled(members, lambda: find(members, call, loc))
+    if found.data_child is None or found.data_child is child:
+        return False
+    later_ns = found.iatt.mtime_ns - old.mtime_ns
+    if later_ns <= (-CLOCKS_DIFFER_NS if found.iatt.size == old.size else 0):
+        return False
+    await found.data_child.fsync(call, Fd(old.gfid), 0)
+    return True
 
 
 def _inside(path: bytes, name: bytes) -> bytes:

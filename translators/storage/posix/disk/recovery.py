@@ -19,7 +19,8 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from volgraph.graph import ROOT_GFID, Gfid
+from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid
+from volgraph.translators.common.nameless import Nameless, encode_page
 from volgraph.translators.storage.changelog import INDEXES, XATTROP
 
 from .brick import Brick
@@ -28,6 +29,8 @@ from .paths import NOWHERE, itself, where
 
 SLICE = 64
 """The number of handles checked between yields."""
+PAGE_HANDLES = 512
+"""The number of handles checked for one page of nameless files. The brick serves nothing else meanwhile."""
 
 
 def sweep(brick: Brick) -> Iterator[None]:
@@ -66,10 +69,32 @@ def drop_handles_without_gfid(brick: Brick) -> None:
                 brick.remove_leftovers(gfid)
 
 
-def _handles(brick: Brick) -> Iterator[Gfid | None]:
-    """Yield the gfid of every handle, and None after each slice."""
+def nameless_page(brick: Brick, start: Gfid) -> bytes:
+    """Return a page of the nameless files. It covers whole handle directories, from that of `start` on."""
+    files, last = list[Nameless](), start
+    for count, gfid in enumerate(filter(None, _handles(brick, start))):
+        if count >= PAGE_HANDLES and gfid[:2] != last[:2]:
+            return encode_page(files, gfid)
+        last = gfid
+        if (found := brick.find_nameless(gfid)) is not None:
+            files.append(Nameless(gfid, found.st.st_size, found.st.st_mtime_ns))
+    return encode_page(files, NULL_GFID)
+
+
+def drop_nameless(brick: Brick, gfid: Gfid) -> None:
+    """Remove a file if it is nameless and not open."""
+    if gfid not in brick.opens and brick.find_nameless(gfid) is not None:
+        brick.remove_leftovers(gfid)
+        brick.reserve.freed()
+
+
+def _handles(brick: Brick, start: Gfid = NULL_GFID) -> Iterator[Gfid | None]:
+    """Yield the gfid of every handle from the handle directory of `start` on, and None after each slice."""
+    first = handle_name(start)[:5]
     for outer in _subdirectories(brick, b"."):
-        for inner in _subdirectories(brick, outer):
+        for inner in _subdirectories(brick, outer) if outer >= first[:2] else ():
+            if outer + b"/" + inner < first:
+                continue
             with _listed(brick, outer + b"/" + inner) as names:
                 for number, name in enumerate(names):
                     if (gfid := _gfid(name)) is not None:

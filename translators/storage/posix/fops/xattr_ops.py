@@ -9,7 +9,8 @@ from socket import gethostname
 
 from volgraph.graph import ROOT_GFID, Acknowledged, Call, Fd, Gfid, Iatt, Loc, ReadyReply, XattropKind, Xattrs, fail
 from volgraph.graph._attrs import define
-from volgraph.graph.xdata import BASELINE_KEY, HANDLE_TIME_KEY, MISSED_KEY, PATH_KEY, SUSPECT_KEY
+from volgraph.graph.xdata import BASELINE_KEY, HANDLE_TIME_KEY, MISSED_KEY, NAMELESS_KEY, PATH_KEY, SUSPECT_KEY
+from volgraph.translators.common.nameless import requested_gfid
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage.base import (
     check_trust,
@@ -27,6 +28,7 @@ from ..disk import access_checks
 from ..disk.access_checks import retry_with_owner_access
 from ..disk.index import counting, setting
 from ..disk.paths import Found, Where
+from ..disk.recovery import drop_nameless, nameless_page
 from ..lifecycle import PosixLifecycle
 from .context import ObjectResolver, XdataReplies
 
@@ -34,6 +36,10 @@ PATHINFO = "trusted.glusterfs.pathinfo"
 """A virtual xattr of the root that gives the brick's location. A GlusterFS healer crawls only its own host's bricks."""
 
 ONLY_BYTES = frozenset((bytes,))
+
+
+def _addresses_nameless(call: Call, gfid: Gfid, key: str) -> bool:
+    return key == NAMELESS_KEY and gfid == ROOT_GFID and permissions.exempt(call) and call.asked(key) is not None
 
 
 @define(eq=False)
@@ -68,6 +74,8 @@ class XattrFops:
             return Xattrs({name: INDEX_GFID_OF_KEY[name]})
         if addresses_journal(call, gfid, name):
             return Xattrs({name: self.node.brick.missed.answer(call)})
+        if _addresses_nameless(call, gfid, name):
+            return Xattrs({name: nameless_page(self.node.brick, requested_gfid(call))})
         if name == PATHINFO and gfid == ROOT_GFID:
             return Xattrs({name: os.fsencode(f"<POSIX({self.node.directory}):{gethostname()}:{self.node.directory}/>")})
         if name == PATH_KEY:  # a GlusterFS healer skips objects for which this key fails
@@ -137,6 +145,9 @@ class XattrFops:
         check_xattr_name(name)
         if addresses_journal(call, gfid, name):
             self.node.brick.missed.forget_requested(call)
+            return Acknowledged()
+        if _addresses_nameless(call, gfid, name):
+            drop_nameless(self.node.brick, requested_gfid(call))
             return Acknowledged()
         if call.uid:
             access_checks.check_set_xattrs(self.node.brick, call, at, (name,))

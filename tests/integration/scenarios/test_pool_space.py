@@ -1,0 +1,110 @@
+"""The disks of a pool as its operator sees them: their free space, and whether they are left alone when idle."""
+
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+
+import volgraph
+from tests.proofs.power_loss.failing_disk import SickDisk
+from tests.support.storage.sick import seams_with
+from volgraph.command import main
+from volgraph.translators.storage.posix.disk import recovery
+
+pytestmark = pytest.mark.virtual_time
+
+DATA = b"x" * 100_000
+
+
+@pytest.fixture(autouse=True)
+def pool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in "ab":
+        os.mkdir(name)
+    Path("a/film").write_bytes(DATA)
+    assert main(["init", "--pool", "p.vol", "a", "b"]) == 0
+
+
+def move(name: str) -> None:
+    """Move a file with its xattrs, as `rsync -aX --remove-source-files` does."""
+    shutil.copy2(f"a/{name}", f"b/{name}")
+    os.unlink(f"a/{name}")
+
+
+def nameless_on_a() -> int:
+    return sum(not path.is_symlink() and path.stat().st_nlink == 1 for path in Path("a").glob(".glusterfs/??/??/*"))
+
+
+def test_a_file_system_counts_once() -> None:
+    with volgraph.open_sync("p.vol") as vol:
+        assert vol.statvfs("/").f_blocks == os.statvfs("a").f_blocks
+
+
+def test_the_space_of_moved_files_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recovery, "PAGE_HANDLES", 3)
+    names = ["film", *(f"f{number}" for number in range(20))]
+    for name in names:
+        Path("a", name).write_bytes(DATA)
+    assert main(["heal", "--adopt", "p.vol"]) == 0
+    for name in names:
+        move(name)
+    assert nameless_on_a() == len(names)
+    assert main(["heal", "--adopt", "p.vol"]) == 0  # without root, the gfid is not in an xattr and stays behind
+    assert nameless_on_a() == 0
+    with volgraph.open_sync("p.vol") as vol:
+        assert all(vol.read_bytes(f"/{name}") == DATA for name in names)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can copy a gfid")
+@pytest.mark.parametrize("command", [["heal", "p.vol"], ["balance", "p.vol"], ["drain", "p.vol", "a"]], ids=min)
+def test_the_space_is_freed_although_the_moved_file_was_written_since(command: list[str]) -> None:
+    move("film")
+    with volgraph.open_sync("p.vol") as vol:
+        vol.write_bytes("/film", b"later")
+    assert main(command) == 0
+    assert nameless_on_a() == 0
+    assert Path("b/film").read_bytes() == b"later"
+
+
+def test_a_file_is_kept_if_its_copy_is_incomplete() -> None:
+    before = os.stat("a/film")
+    move("film")
+    os.truncate("b/film", 10)
+    os.utime("b/film", ns=(before.st_atime_ns, before.st_mtime_ns))
+    for _ in range(2):
+        main(["heal", "p.vol"])
+    assert nameless_on_a() == 1
+
+
+def test_a_file_deleted_on_its_disk_is_kept_until_the_volume_removes_it() -> None:
+    os.unlink("a/film")
+    assert main(["heal", "p.vol"]) == 1
+    assert nameless_on_a() == 1
+    assert main(["rm", "p.vol:/film"]) == 0
+    assert main(["heal", "p.vol"]) == 0
+    assert nameless_on_a() == 0
+
+
+class CountingDisk(SickDisk):
+    calls = 0
+
+    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+        self.calls += 1
+        return call(*args, **more)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("checks", [False, True])
+async def test_an_idle_pool_makes_no_system_call_unless_it_checks_its_disks(checks: bool) -> None:
+    if checks:
+        Path("p.vol").write_text(Path("p.vol").read_text().replace("option health-check-interval 0", ""))
+    disk = CountingDisk()
+    async with volgraph.open("p.vol", seams=seams_with(disk)) as vol:
+        await vol.write_bytes("/new", DATA)
+        await anyio.sleep(60)  # the generation number is written after a change
+        before = disk.calls
+        await anyio.sleep(86400 if not checks else 60)
+        assert (disk.calls > before) is checks
