@@ -44,7 +44,7 @@ COMMANDS = {
 }
 OPENING = [name for name in COMMANDS if name not in ("check", "show")]
 PATHS = ["ls", "tree", "df", "stat", "cat", "rm", "mv", "cp", "heal"]
-OTHERS = {"init", "completion", "explain", "new", "demo", "unmount", "keep", "trash", "reload"}
+OTHERS = {"init", "completion", "keygen", "restore", "explain", "new", "demo", "unmount", "keep", "trash", "reload"}
 DIAGNOSIS = re.compile(r"\S+\.vol:\d+:\d+: .*")
 
 
