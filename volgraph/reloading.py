@@ -21,10 +21,11 @@ import attrs
 
 from volgraph.graph import Fd, Graph, ParentDown, ParentUp, ReplyFuture, State, Translator, fail
 from volgraph.graph._attrs import define, field
-from volgraph.graph.admin import Handover, LocalDisk, find_all
+from volgraph.graph.admin import Handover, LocalDisk, find_all, mirrors_in
 from volgraph.graph.graph import Origin
-from volgraph.graph.status import Remedy, refusal
+from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import not_up
+from volgraph.graph.status.probe import query
 from volgraph.graph.translator import implementation_of, is_server
 from volgraph.translators.base.exchange import Frontend, Gate
 from volgraph.volspec import Spec
@@ -198,6 +199,7 @@ class ReloadableGraph(Graph):
                 await check(new)
             refuse_overlaps(new)
             self._refuse_other_server(new.top)
+            await self._refuse_stale_remainder(new)
             await self._wait_for_commands()
             self.reloading = reloading = ReplyFuture[None]()
             try:
@@ -238,6 +240,19 @@ class ReloadableGraph(Graph):
             raise refusal(errno.EINVAL, "a reload cannot add, rename or remove the server at the top", RESTART)
         if isinstance(self._server, Frontend) and (key := self._server.fixed_option(new)):
             raise refusal(errno.EINVAL, f"{new.name}: option {key} cannot change while the server runs", RESTART)
+
+    async def _refuse_stale_remainder(self, new: Graph) -> None:
+        """Raise EBUSY if `new` removes an active replica and keeps no good one. Applications would see older files."""
+        names = {node.name for node in new.nodes}
+        for mirror in mirrors_in(self.nodes):
+            if not 0 < sum(child.name in names for child in mirror.children) < len(mirror.children):
+                continue
+            replicas = (await query(mirror)).children
+            removed = ", ".join(each.name for each in replicas if each.name not in names and each.is_active)
+            if removed and not any(each.name in names and each.is_active and not each.misses for each in replicas):
+                fact = f"without {removed}, {mirror.name} would have no replica that is online and up to date"
+                heal = Remedy("restore the old spec, bring the other replicas online; then", ("volgraph", "heal", SPEC))
+                raise refusal(errno.EBUSY, fact, heal)
 
     async def _wait_for_commands(self) -> None:
         with anyio.move_on_after(COMMANDS_SECONDS):

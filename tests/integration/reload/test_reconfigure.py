@@ -211,6 +211,24 @@ async def test_a_replica_that_is_known_to_be_stale_does_not_serve_alone(spec, tm
         assert await vol.read_bytes("/file") == b"new"
 
 
+@pytest.mark.parametrize("is_online", [False, True])
+async def test_the_last_good_replica_cannot_be_removed(spec, is_online):
+    Path(spec).write_text(both := SPEC.replace("subvolumes", "option self-heal-daemon off\n subvolumes"))
+    only_b = both.replace("subvolumes a b", "subvolumes b")
+    async with volgraph.open(spec, reloadable=True) as vol:
+        await vol.mkdir("/dir")
+        await vol.write_bytes("/dir/file", b"old")
+        await vol.admin.eject("b")
+        await vol.write_bytes("/dir/file", b"new")
+        if is_online:
+            await vol.reconfigure(both.replace("subvolumes", "option read-subvolume b\n subvolumes"))
+        assert await errno_of(vol.reconfigure(only_b)) == errno.EBUSY
+        await vol.reconfigure(OPTION)
+        await vol.heal()
+        await vol.reconfigure(only_b)
+        assert await vol.read_bytes("/dir/file") == b"new"
+
+
 @attrs.define(eq=False)
 class Buffer(Translator):
     """Acknowledges writes, and sends them only on flush. It drops them on release."""
