@@ -98,6 +98,7 @@ async def accepting_reloads(graph: Graph) -> AsyncIterator[None]:
         return
     reloader, on_hangup = Reloader(graph), reloads_on_hangup()
     await reloader.listen()
+    await reloader.log_edit()
     if on_hangup:
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, lambda: graph.tasks.start(reloader.reload()))
     try:
@@ -178,6 +179,11 @@ class Reloader:
         if self._server is not None:
             await self.listen()  # a symlink may lead to another file now
         return {"reloaded": changed, "refused": False, "lines": []}
+
+    async def log_edit(self) -> None:
+        """Warn if the spec's file has changed since it was read, as while a keeper waited for the bricks."""
+        if (problem := await self._edit(self._origin.source)) is not None:
+            log.warning("%s", "\n".join(lines(problem)))
 
     async def _edit(self, name: str) -> Problem | None:
         """Return the problem to report if the spec's file differs from the running spec."""

@@ -25,7 +25,7 @@ from volgraph.graph.status.tree import NodeStatus, node_from_json, nodes_of
 
 from ..admin.encoding import decoded
 from ..admin.health import Health, judge
-from ..sharing.fingerprint import described, difference
+from ..sharing.fingerprint import Description, described, difference
 from ..sharing.remote_admin import RemoteAdmin
 from ..sharing.rpc import ask
 from ..vfs.bricks import bricks_of
@@ -107,9 +107,9 @@ class Standby:
                     why = str(error.strerror)
             if clock.monotonic() - replied_at >= SILENT_SECONDS:
                 self._update(self._unreachable(f"the owner of the bricks cannot be queried: {why}"))
-            if fingerprint is not None and not _matches(self.graph, fingerprint):
+            if fingerprint is not None and not _is_whole_volume(self.graph, fingerprint):
                 graph = await relink()
-                if graph is not None and _matches(graph, fingerprint):
+                if graph is not None and _matches(graph, fingerprint) and _described(graph) != _described(self.graph):
                     self.graph = graph
                     return
             await clock.sleep(min(max(POLL_SECONDS, SHARE * (clock.monotonic() - began)), SILENT_SECONDS))
@@ -161,10 +161,20 @@ class Standby:
             await clock.sleep(min(max(every, POLL_SECONDS), SCRUB_RETRY_SECONDS))
 
 
+def _described(graph: Graph) -> Description:
+    return described(exported_volume(graph.top))
+
+
 def _matches(graph: Graph, fingerprint: Any) -> bool:
+    """Return whether a graph is the owner's volume or a subvolume of it."""
     with suppress(OSError):  # the fingerprint is malformed
-        return not difference(described(exported_volume(graph.top)), fingerprint)
+        return not difference(_described(graph), fingerprint)
     return False
+
+
+def _is_whole_volume(graph: Graph, fingerprint: Any) -> bool:
+    """A graph becomes a mere subvolume when a reload adds a translator on top, such as a trash."""
+    return _matches(graph, fingerprint) and fingerprint[-1]["name"] == exported_volume(graph.top).name
 
 
 @define(eq=False)

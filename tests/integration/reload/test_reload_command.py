@@ -7,6 +7,7 @@ import os
 import signal
 import socket
 import termios
+from contextlib import ExitStack
 
 import pytest
 
@@ -99,6 +100,32 @@ def test_an_attached_process_reloads_the_owner_and_its_successor_has_the_new_spe
     os.kill(successor, signal.SIGTERM)
     with volgraph.open_sync(spec) as vol:
         assert vol.read_bytes("/hello") == b"hello"
+
+
+@pytest.mark.parametrize("top", ["mirror", "trash"])
+def test_a_waiting_keeper_takes_over_with_the_reloaded_spec(top, spec, tmp_path, capfd):
+    with ExitStack() as later, ExitStack() as owner:
+        vol = owner.enter_context(volgraph.open_sync(spec, reloadable=True))
+        keeper = later.enter_context(service("keep", "photos.vol", "--http", "0", cwd=tmp_path))
+        if top == "trash":
+            spec.write_text(f"{spec.read_text()}volume trash\n type features/trash\n subvolumes mirror\nend-volume\n")
+        else:
+            edit(spec, *OPTION)
+        vol.reconfigure()
+        wait_until(lambda: keeper.log.read_text().count("this process monitors it") == 2)
+        owner.close()
+        assert keeper.stdout.readline().decode() == f"keeping {top}\n"
+        assert findings(capfd, spec) == []
+
+
+def test_a_keeper_that_takes_over_warns_of_an_edit(spec, tmp_path):
+    with ExitStack() as owner:
+        owner.enter_context(volgraph.open_sync(spec))
+        with service("keep", "photos.vol", "--http", "0", cwd=tmp_path) as keeper:
+            edit(spec, *OPTION)
+            owner.close()
+            assert keeper.stdout.readline() == b"keeping mirror\n"
+            assert "volgraph reload" in keeper.log.read_text()
 
 
 def test_an_owner_that_is_not_reloadable_refuses(spec):
