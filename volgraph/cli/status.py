@@ -80,8 +80,8 @@ async def status(args: argparse.Namespace) -> int:
         raise UsageError(f"status: {flag}, --watch and --format json exclude each other")
     if args.spec is None:
         return await _list_mounts(args)
-    if args.spec.endswith(":/") and not os.path.lexists(args.spec):  # accept `SPEC:/`, like the other commands
-        args.spec = args.spec.removesuffix(":/")
+    if args.spec.endswith((":", ":/")) and not os.path.lexists(args.spec):  # the root, as for the other commands
+        args.spec = args.spec.rpartition(":")[0]
     if args.watch:
         await _watch(args)
     health = await _health(args)
@@ -146,7 +146,7 @@ async def _list_mounts(args: argparse.Namespace) -> int:
     return int(bool(failed))
 
 
-async def _health(args: argparse.Namespace) -> Health:
+async def _health(args: argparse.Namespace, may_retry: bool = True) -> Health:
     from ..daemon.reloads import health_if_edited
     from ..fuse.mountpoint import is_mount
 
@@ -159,10 +159,16 @@ async def _health(args: argparse.Namespace) -> Health:
     if os.path.isdir(args.spec):
         mount = Remedy("to mount a volume here", ("volgraph", "mount", "SPEC", args.spec))
         raise refusal(errno.EINVAL, f"{args.spec}: no volume is mounted here", Remedy("name the volume's spec"), mount)
-    async with entered(as_dry_run(await linked(args, args.spec)), args.wait, brief=True) as graph:
-        health = judge(await admin_of(graph).status(), SpecWords(args.spec, spec_options_of(args)))
-        await warn_if_new(graph, args.spec)
-    return health
+    own = as_dry_run(await linked(args, args.spec))
+    async with entered(own, args.wait, brief=True) as graph:
+        try:
+            tree = await admin_of(graph).status()
+            await warn_if_new(graph, args.spec)
+            return judge(tree, SpecWords(args.spec, spec_options_of(args)))
+        except OSError:
+            if graph is own or not may_retry:
+                raise
+    return await _health(args, may_retry=False)  # the owner of the bricks may have just exited
 
 
 async def _watch(args: argparse.Namespace) -> NoReturn:

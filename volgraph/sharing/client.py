@@ -229,7 +229,7 @@ class FailoverClient(Translator, Attached):
         """Return a graph that uses the volume of process `pid` instead of `graph`, which has not been started."""
         client = OwnerClient.of(graph, pid)
         node = cls(client.remote_subvolume, [client])
-        node.type_name, node._successor = "attached", Successor.of(graph)
+        node.type_name, node._successor = "attached", None if graph.options.dry_run else Successor.of(graph)
         attached = AttachedGraph(node, graph.seams)
         attached.spec, attached.options.spec_options = graph.spec, graph.options.spec_options
         attached.origin, attached.may_reload = graph.origin, graph.is_reloadable

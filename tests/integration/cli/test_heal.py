@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+import volgraph
 from tests.support.commands import Runner, runner, shell
 from tests.support.paths import ROOT
 from tests.support.status import printed_commands
@@ -494,6 +495,18 @@ def test_where_no_terminal_is_a_line_a_minute_tells_the_progress(capsys: pytest.
         line.say(f"{count} healed")
 
     assert capsys.readouterr().err == "volgraph: m.vol:/: healing: 1 healed\n"
+
+
+def test_progress_is_shown_while_another_process_owns_the_bricks(mirror_folder: Path) -> None:
+    script = "import volgraph.cli.heal_output as o, volgraph.command as c; o.LINE_SECONDS = 0; c.main()"
+    heal = [sys.executable, "-c", script, "heal", "--verify", "--rate=100KB", f"--set=dir={mirror_folder}", "m.vol"]
+    with volgraph.open_sync("m.vol", params={"dir": str(mirror_folder)}) as owner:
+        owner.write_bytes("/large", b"x" * (16 << 20))
+        with subprocess.Popen(heal, stderr=subprocess.PIPE, text=True) as process:
+            try:
+                assert any("B/s" in line for line in process.stderr or ())
+            finally:
+                process.terminate()
 
 
 def test_the_progress_line_tells_the_speed_and_the_time_left() -> None:

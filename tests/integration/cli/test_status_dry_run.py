@@ -13,12 +13,15 @@ import pytest
 
 import volgraph
 from tests.support.commands import command
+from tests.support.reloading import service
 from tests.support.status import findings, health_of, status
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Graph, Health
 from volgraph.admin import without_self_heal
 from volgraph.admin.dry_run import as_dry_run
 from volgraph.opening import entered, graph_of
+from volgraph.sharing.remote_admin import RemoteAdmin
+from volgraph.sharing.successor import Successor
 from volgraph.translators import Memory, Server
 
 LAYOUTS = {
@@ -160,3 +163,27 @@ async def test_a_dry_run_does_not_keep_others_from_the_bricks():
         async with entered(as_dry_run(graph_of("m.vol")), HANG_SECONDS), volgraph.open("m.vol") as vol:
             await vol.write_text("/f", "text")
         assert Path("disks/b/f").read_text() == "text"
+
+
+def test_status_starts_no_successor_if_the_owner_exits(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_spec("mirror", "auto")
+    successors, ask_owner = [], RemoteAdmin.status
+
+    async def after_the_exit(admin):
+        owner.terminate()
+        owner.wait(HANG_SECONDS)
+        return await ask_owner(admin)
+
+    monkeypatch.setattr(RemoteAdmin, "status", after_the_exit)
+    monkeypatch.setattr(Successor, "of", successors.append)
+    with service("keep", "m.vol", cwd=tmp_path) as owner:
+        assert command("status", "--check", "m.vol").returncode == 0
+        assert (owner.returncode, successors) == (0, [])
+
+
+@pytest.mark.parametrize("name", ["m.vol:", "m.vol:/"])
+def test_status_takes_the_root_of_a_volume(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_spec("mirror", "auto")
+    assert command("status", name).stdout.startswith("healthy")
