@@ -278,14 +278,14 @@ def _has_files(directory: str) -> bool:
     return os.path.isdir(directory) and not NO_FILES.issuperset(os.listdir(os.fsencode(directory)))
 
 
-def _refuse_merge(filled: Sequence[str], merge: Remedy) -> None:
+def _refuse_merge(filled: Sequence[str], *remedies: Remedy) -> None:
     """Raise ENOTEMPTY if several replicas have files. If one is an old backup, a merge brings deleted files back."""
     if len(filled) > 1:
         raise refusal(
             errno.ENOTEMPTY,
             f"several members have files: {', '.join(filled)}",
             Remedy("to mirror one of them, use empty directories for the others"),
-            merge,
+            *remedies,
         )
 
 
@@ -353,6 +353,8 @@ def _server_steps(args: argparse.Namespace, specs: Specs) -> Iterator[str]:
         yield command(("mkdir", "-p", member.directory), *fill, ("volgraph", "serve", path))
     yield "\nWhen the servers are running, finish here:"
     yield command(_resume(args, "").argv)
+    if not args.pool and not args.merge:
+        yield "\nDo not use the volume before that: it would merge any files that several members have."
 
 
 # --- step 3: the first use --------------------------------------------------------------------------------------------
@@ -383,7 +385,8 @@ async def _bring_into_use(args: argparse.Namespace) -> bool:
         raise refusal(errno.EEXIST, fact, Remedy("serve a directory that no other volume uses"), _resume(args, "then"))
     filled = [name for name, root in roots.items() if root.has_files]
     if not used and not args.merge and cluster in mirrors_in(nodes):
-        _refuse_merge(filled, _resume(args, "to combine them", merge=True))
+        caution = Remedy("until then, do not mount, list or heal the volume: that merges them too")
+        _refuse_merge(filled, _resume(args, "to combine them", merge=True), caution)
     async with opened_to_heal(_with_top(args, cluster.name), args.spec) as volume:
         try:
             return await _first_heal(args, volume, [] if used else _replicas_to_fill(nodes, filled))
