@@ -71,6 +71,8 @@ ENTRIES_MIN = 50
 """The minimum number of log entries between two snapshots, and the maximum that one commit deletes."""
 ROWS_PER_ENTRY = 50
 """A larger index allows one entry per this many rows between snapshots, which bounds their cost per change."""
+WRITE_BACK_BYTES_MIN = 16 << 20
+"""Writes through anonymous fds are buffered up to `cache-size`, but at least this much."""
 CAPACITY = 1 << 50
 """The size that `statfs` reports. That of the store is unknown."""
 MISSING = object()
@@ -92,6 +94,8 @@ class Objects:
 
     async def get(self, path: str) -> bytes | None:
         data = await self._call("get", path, missing=(FileNotFoundError,))
+        if data is None:
+            raise StoreError(f"get {path!r} returned None: it must return bytes or raise FileNotFoundError")
         return None if data is MISSING else bytes(data)
 
     async def put(self, path: str, data: bytes) -> None:
@@ -102,6 +106,8 @@ class Objects:
 
     async def list(self, directory: str) -> Sequence[str]:
         paths = await self._call("list", directory, missing=(FileNotFoundError,))
+        if paths is None:
+            raise StoreError(f"list {directory!r} returned None: it must return the paths")
         return () if paths is MISSING else sorted(paths)
 
     async def _call(self, method: str, path: str, *args: bytes, missing: tuple[type[OSError], ...] = ()) -> Any:
@@ -210,6 +216,8 @@ class Index:
         await self.verify()
         if not self.is_owner:
             await self.objects.put(OWNER, self._token)
+            if await self.objects.get(OWNER.upper()) == self._token:
+                raise StoreError("the store ignores case, so /a would overwrite /A")
             self.is_owner = True
 
     async def commit(self, snapshot: bool = False) -> None:
@@ -343,6 +351,8 @@ class Tree(MemoryStore):
         """The files whose contents are newer than the store's."""
         self.moved: dict[Inode, None] = {}
         """The files whose paths may differ from those of their objects."""
+        self.unopened_bytes = 0
+        """The bytes written through anonymous fds since `write_back`."""
         self.cached: OrderedDict[Inode, None] = OrderedDict()
         """The files whose contents are in memory, oldest first."""
         self._restore(index.tables["inodes"])
@@ -406,6 +416,11 @@ class Tree(MemoryStore):
                 self.pages -= len(inode.contents.pages)
                 inode.contents = Uncached(inode)
 
+    def write_back(self) -> None:
+        """Make the unsaved files due that are not open. No close follows a write through an anonymous fd."""
+        self.due.update((inode, None) for inode in self.unsaved if not inode.open_fds)
+        self.unopened_bytes = 0
+
     # --- tracking changes ---------------------------------------------------------------------------------------------
 
     def add(self, parent: Inode, name: bytes, inode: Inode, now_ns: int) -> None:
@@ -422,6 +437,7 @@ class Tree(MemoryStore):
 
     def write(self, inode: Inode, offset: int, data: bytes | bytearray | memoryview) -> None:
         self.change(inode, SparseBytes.write, offset, data)
+        self.unopened_bytes += 0 if inode.open_fds else len(data)
 
     def change(self, inode: Inode, how: Callable[..., None], *args: Any) -> None:
         resizes = how is SparseBytes.resize
@@ -719,6 +735,7 @@ class PathStore(Translator, Diagnosable):
                     self._memory.store = self._storage.tree
                 else:
                     await self._storage.index.verify()
+                    self._storage.tree.write_back()
                     await self._storage.save(everything=self.state is not State.UP)
             except StoreError as error:
                 self._go_offline(str(error))
@@ -812,6 +829,8 @@ class PathStore(Translator, Diagnosable):
             args = call.with_xdata({key: value for key, value in call.xdata.items() if key != CONTENT_KEY}), *args[1:]
         if fop == "flush":
             self._save_at_close(kwargs.get("fd") or args[1])
+        if fop == "flush" or storage.tree.unopened_bytes > max(self.cache_size, WRITE_BACK_BYTES_MIN):
+            storage.tree.write_back()  # features/shard flushes only the first piece of a file
         storage.tree.evict(self.cache_size)
         while True:
             try:

@@ -12,8 +12,8 @@ import pytest
 import volgraph
 from tests.support.storage.buckets import Bucket, BucketBrick
 from volgraph import Graph, Volume, testing
-from volgraph.graph import ROOT_GFID, Call, Loc, State
-from volgraph.translators import Afr, Memory
+from volgraph.graph import ROOT_GFID, Call, Fd, Loc, State
+from volgraph.translators import Afr, Memory, Shard
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -177,6 +177,26 @@ async def test_a_store_with_other_files_is_not_touched():
     assert bucket.objects == {"photo": OLD}
 
 
+async def test_a_store_that_ignores_case_is_refused():
+    class IgnoresCase(BucketBrick):
+        async def get(self, path):
+            return await super().get(path.lower())
+
+    async with volgraph.open(IgnoresCase("bucket")) as vol:
+        with pytest.raises(OSError, match="ignores case"):
+            await vol.write_bytes("/A", OLD)
+
+
+async def test_a_forgotten_return_is_named():
+    class NoReturn(BucketBrick):
+        async def list(self, directory):
+            pass
+
+    async with Graph(NoReturn("bucket")) as graph:
+        await graph.heard_from_all(5)
+        assert "returned None" in graph.top.down_reason
+
+
 async def test_the_earlier_of_two_writers_goes_offline():
     bucket = Bucket()
     async with opened(bucket) as first:
@@ -264,6 +284,34 @@ async def test_a_kill_with_unsynced_writes_makes_the_brick_suspect():
     for store, expected in ((unsynced, (["suspect"], NEW)), (synced, ([], OLD))):
         async with opened(store) as vol:
             assert (problems_of(vol), await vol.read_bytes("/g")) == expected
+
+
+async def test_the_pieces_of_a_sharded_file_are_stored_when_it_is_closed():
+    def sharded(bucket):
+        return volgraph.open(Shard("shard", [BucketBrick("bucket", bucket=bucket)], shard_block_size=4 << 20))
+
+    bucket = Bucket()
+    async with sharded(bucket) as vol:
+        async with vol.open("/f", "wb") as file:
+            await file.pwrite(NEW, 5 << 20)
+        killed = after_kill(bucket)
+
+    async with sharded(killed) as vol, vol.open("/f") as file:
+        assert await file.pread(len(NEW), 5 << 20) == NEW
+
+
+async def test_writes_through_an_anonymous_fd_are_buffered_within_limits():
+    bucket = await filled()
+    async with opened(bucket, cache_size=0) as vol:
+        top = vol.graph.top
+        fd = Fd((await top.lookup(Call(), Loc(parent=ROOT_GFID, name=b"g"))).iatt.gfid)
+        await top.writev(Call(), fd, OLD, 0)
+        await anyio.sleep(RETRY_SECONDS)
+        assert bucket.files["g"] == OLD
+
+        for number in range(20):
+            await top.writev(Call(), fd, bytes(1 << 20), number << 20)
+        assert len(bucket.files["g"]) >= 16 << 20
 
 
 async def test_a_put_that_hangs_takes_the_brick_offline_until_it_returns():
