@@ -80,7 +80,7 @@ class FailingDisk(SickDisk):
             result = call(*args, **more)
             if name in OPENING:
                 os.close(result)  # type: ignore[arg-type]  # what was made stays; a descriptor that nobody got does not
-            elif name == "database":
+            elif name in ("database", "scandir"):
                 result.close()  # type: ignore[attr-defined]
         raise OSError(self._code, os.strerror(self._code))
 
