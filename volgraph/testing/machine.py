@@ -17,7 +17,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import wraps
-from inspect import signature
+from inspect import iscoroutinefunction, signature, unwrap
 from typing import Any, ClassVar, Concatenate, NoReturn, ParamSpec, TypeVar
 
 import anyio
@@ -178,6 +178,9 @@ class StackMachine(RuleBasedStateMachine):
         self._needs_operator = False
         """A file in an unknown state has become a conflict or unreadable. That is allowed, and ends the run."""
         self._starts = 0
+        for each in _invariants(self):
+            if iscoroutinefunction(unwrap(each.function)):  # it would never be awaited, and so always hold
+                raise TypeError(f"the invariant {each.function.__name__} must not be async: use self.run(...) in it")
         self._outer_error = sys.exception()
         self._loop = SimLoop(random.Random(0))
         self._client: asyncio.Task[None] | None = None
@@ -504,6 +507,11 @@ class StackMachine(RuleBasedStateMachine):
             self._loop.close()
 
 
+def _invariants(machine: StackMachine) -> Sequence[Any]:
+    found: Any = machine.invariants
+    return list(found() if callable(found) else found)  # a method in older versions of Hypothesis
+
+
 @contextmanager
 def _only_errors_logged() -> Iterator[None]:
     """Drop the warnings about injected faults. Those of a whole search would bury the report."""
@@ -612,6 +620,7 @@ def _parse(machine: type[StackMachine], text: str) -> list[tuple[str, list[Any]]
             match statement:
                 case ast.Expr(ast.Call(ast.Name(name), args, [])) if callable(getattr(machine, name, None)):
                     program.append((name, [ast.literal_eval(each) for each in args]))
+                    _check_arguments(machine, *program[-1])
                 case _:
                     raise ValueError(f"{ast.unparse(statement)} is not a step")
     except (SyntaxError, ValueError) as error:
@@ -619,9 +628,19 @@ def _parse(machine: type[StackMachine], text: str) -> list[tuple[str, list[Any]]
     return program
 
 
+def _check_arguments(machine: type[StackMachine], name: str, args: list[Any]) -> None:
+    """Raise ValueError for a mistyped step, which would otherwise be reported as a failure of the stack."""
+    try:
+        given = signature(getattr(machine, name)).bind(machine, *args).arguments
+    except TypeError as error:
+        raise ValueError(f"{name}: {error}") from None
+    if isinstance(brick := given.get("brick"), str) and brick not in machine.brick_names:
+        raise ValueError(f"{name}: there is no brick {brick!r}, only {', '.join(machine.brick_names)}")
+
+
 def _replay(machine: StackMachine, program: Sequence[tuple[str, list[Any]]]) -> None:
     def check_invariants() -> None:
-        for invariant in machine.invariants:
+        for invariant in _invariants(machine):
             if all(holds(machine) for holds in invariant.preconditions):
                 invariant.function(machine)
 

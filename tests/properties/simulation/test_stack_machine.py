@@ -136,10 +136,22 @@ def test_a_hang_is_reported():
     assert failure(machine_of(above(Stuck))).report.startswith("bounded-time:")
 
 
-@pytest.mark.parametrize("text", ["write(", "fly()", "import os", "write(open('/x'))"])
+@pytest.mark.parametrize(
+    "text", ["write(", "fly()", "import os", "write(open('/x'))", "write('/x')", "disconnect('q')"]
+)
 def test_a_replay_consists_of_steps(text):
     with pytest.raises(ValueError, match="replay: "):
         check_stack(OneBrick, replay=text)
+
+
+def test_an_async_invariant_is_refused():
+    class Async(OneBrick):
+        @invariant()
+        async def never_awaited(self):
+            raise AssertionError
+
+    with pytest.raises(TypeError, match="never_awaited must not be async"):
+        check_stack(Async, replay="read()")
 
 
 def test_only_the_machine_needs_hypothesis():
