@@ -23,6 +23,7 @@ from volgraph.graph import (
     LockType,
     Translator,
     fail,
+    is_outcome_unknown,
 )
 from volgraph.graph._attrs import define, field, frozen
 
@@ -54,13 +55,21 @@ class Lock:
     type: LockType = LockType.WRITE
 
     async def take(self, call: Call, wait: bool) -> None:
-        """Acquire the lock. Unless `wait` is true, raise EAGAIN if another client holds it."""
-        if self.name is not None:
-            how = EntryLockCommand.LOCK if wait else EntryLockCommand.TRY
-            await self.child.entrylk(call, self.domain, Loc(self.gfid), self.name, how, self.type)
-        else:
-            command = LockCommand.WAIT if wait else LockCommand.SET
-            await self.child.inodelk(call, self.domain, Loc(self.gfid), command, Flock(self.type))
+        """Acquire the lock. Unless `wait` is true, raise EAGAIN if another client holds it.
+
+        A request whose reply is lost may have been granted, so it is followed by an unlock.
+        """
+        try:
+            if self.name is not None:
+                how = EntryLockCommand.LOCK if wait else EntryLockCommand.TRY
+                await self.child.entrylk(call, self.domain, Loc(self.gfid), self.name, how, self.type)
+            else:
+                command = LockCommand.WAIT if wait else LockCommand.SET
+                await self.child.inodelk(call, self.domain, Loc(self.gfid), command, Flock(self.type))
+        except OSError as error:
+            if is_outcome_unknown(error):
+                await _unlocked(call, self)
+            raise
 
     async def release(self, call: Call) -> None:
         if self.name is not None:

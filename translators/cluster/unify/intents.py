@@ -25,7 +25,7 @@ from volgraph.graph._attrs import define
 from volgraph.graph.types import NAME_BYTES_MAX
 
 from .attrs import ABSENT
-from .leases import unlock_with_retry
+from .leases import acquire, unlock_with_retry
 from .members import Members, Name
 
 _HEADER = struct.Struct(">B16s16s16sB")
@@ -211,7 +211,9 @@ class _NamespaceLockGuard:
     async def __aenter__(self) -> None:
         try:
             for name in self._names:
-                await self._entrylk(name, EntryLockCommand.LOCK)
+                entrylk = partial(self._entrylk, name)
+                lock, unlock = partial(entrylk, EntryLockCommand.LOCK), partial(entrylk, EntryLockCommand.UNLOCK)
+                await acquire(self._members.unify, lock, unlock)
                 self._held.append(name)
         except BaseException:
             await self._unlock()
@@ -262,7 +264,7 @@ async def membership_locked(members: Members) -> AsyncIterator[None]:
     async def entrylk(command: EntryLockCommand) -> None:
         await members.namespace.entrylk(call, domain, ROOT_LOC, None, command, LockType.WRITE)
 
-    await entrylk(EntryLockCommand.LOCK)
+    await acquire(members.unify, partial(entrylk, EntryLockCommand.LOCK), partial(entrylk, EntryLockCommand.UNLOCK))
     try:
         yield
     finally:

@@ -18,6 +18,7 @@ import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from volgraph.graph import (
@@ -32,6 +33,7 @@ from volgraph.graph import (
     ReplyFuture,
     State,
     Translator,
+    is_outcome_unknown,
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.runtime.tasks import discard
@@ -62,6 +64,20 @@ async def unlock_with_retry(node: Translator, unlock: Callable[[], Awaitable[Any
                 await node.seams.clock.sleep(pause)
         else:
             return
+
+
+async def acquire(node: Translator, lock: Callable[[], Awaitable[Any]], unlock: Callable[[], Awaitable[Any]]) -> None:
+    """Request a lock. If this raises OSError, the lock is not held.
+
+    A request whose reply is lost may have been granted. The connection, and with it the lock, can outlive that error,
+    as after a frame timeout. So such a request is followed by an unlock.
+    """
+    try:
+        await lock()
+    except OSError as error:
+        if is_outcome_unknown(error):
+            await unlock_with_retry(node, unlock)
+        raise
 
 
 @define(eq=False)
@@ -155,10 +171,11 @@ class Leases:
             return False
         self._retry_at[child] = now + RETRY_SECONDS
         call, disturbed = self._own_call(), self._disturbed
+        lock = partial(self.lock, call, child, LockCommand.SET)
         with suppress(OSError):
-            await self.lock(call, child, LockCommand.SET, LockType.READ)
+            await acquire(self._unify, partial(lock, LockType.READ), partial(lock, LockType.UNLOCK))
             if disturbed != self._disturbed:
-                await self.lock(call, child, LockCommand.SET, LockType.UNLOCK)
+                await lock(LockType.UNLOCK)
                 return False
             self.number += 1
             self._held[child] = Lease(child, number=self.number, call=call)

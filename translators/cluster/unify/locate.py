@@ -40,7 +40,7 @@ from volgraph.graph.features import NO_OBJECT, PathQuery, resolve_cached
 from .attrs import ABSENT, merged, of_same_type, only_data_child
 from .backlog import MOVED_KEY, BacklogEntry, LocationRecord, add_to_backlog
 from .intents import Intent, IntentPending
-from .leases import Lease, unlock_with_retry
+from .leases import Lease, acquire, unlock_with_retry
 from .members import Members, for_one_node
 from .membership import verify_members
 from .mirrors import staleness
@@ -433,8 +433,11 @@ async def _with_lock(
     async def lock(command: LockCommand, type: LockType) -> None:
         await place.inodelk(owner, members.leases.domain, Loc(gfid), command, Flock(type))
 
+    def unlock() -> Awaitable[None]:
+        return lock(LockCommand.SET, LockType.UNLOCK)
+
     try:
-        await lock(LockCommand.WAIT, LockType.READ)
+        await acquire(members.unify, lambda: lock(LockCommand.WAIT, LockType.READ), unlock)
     except OSError as error:
         raise _Moved if error.errno in ABSENT else error from None
     try:
@@ -447,7 +450,7 @@ async def _with_lock(
             await _follow(members, target, place, members.leases.number)
         return await wind(place, Loc(gfid))
     finally:
-        await unlock_with_retry(members.unify, lambda: lock(LockCommand.SET, LockType.UNLOCK))
+        await unlock_with_retry(members.unify, unlock)
 
 
 async def _follow(members: Members, fd: Fd, place: Translator, since: int) -> None:

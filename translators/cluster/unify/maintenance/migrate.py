@@ -54,7 +54,7 @@ from ..backlog import (
     set_location,
 )
 from ..intents import Intent, IntentPending, write_intent
-from ..leases import unlock_with_retry
+from ..leases import acquire, unlock_with_retry
 from ..locate import entry_at, find
 from ..members import Members
 from ..mirrors import domains_above
@@ -299,7 +299,7 @@ async def sole_migration(members: Members) -> AsyncIterator[None]:
         await members.namespace.inodelk(call, domain, ROOT_LOC, LockCommand.SET, Flock(type))
 
     try:
-        await lock(LockType.WRITE)
+        await acquire(members.unify, partial(lock, LockType.WRITE), partial(lock, LockType.UNLOCK))
     except BlockingIOError:
         wait = Remedy("wait until it has finished")
         raise refusal(errno.EBUSY, f"another drain or balance is running on {members.name}", wait) from None
