@@ -3,6 +3,7 @@
 Every single fault of every change on two replicas is in the smoke tier. A `faults_max` of None means every schedule.
 """
 
+import errno
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -31,7 +32,7 @@ from tests.support.simulation.sweeps import (
 )
 from volgraph.graph import Translator
 from volgraph.testing.sweeps.harness import Replicate
-from volgraph.testing.sweeps.injection import OK, REPLY_LATE, REQUEST_LOST, Fate, Phase
+from volgraph.testing.sweeps.injection import LATE, OK, REPLY_LATE, REQUEST_LOST, Fate, Phase, failing
 from volgraph.testing.sweeps.invariants import INVARIANTS, Majority, any_child
 from volgraph.testing.sweeps.operations import CREATE, RENAMES_ELSEWHERE, SYMLINK, WRITE_AND_LEAVE, WRITEV, Operation
 from volgraph.testing.sweeps.sweep import LATE_TOO, SweepReport, sweep, sweep_heal
@@ -150,6 +151,13 @@ def test_the_only_copy_that_has_new_attributes_is_no_laggard_when_the_contents_a
 def test_three_replicas_with_late_replies(operation: Operation, drawn: int, verify: Verify) -> None:
     """With `drawn` 0, every schedule of two faults is tried."""
     verify(late(operation, 3, "auto", faults_max=2, drawn=drawn, seed=1))
+
+
+def test_a_heal_by_the_read_after_a_change_needs_no_quorum_of_sinks() -> None:
+    """One replica misses the file. While another owes its unlock reply, the client's read recreates the file there."""
+    (operation,) = named("mknod with contents")
+    fates = {Phase.OP: (OK, failing(errno.EIO)), Phase.UNLOCK: (OK, LATE)}
+    nothing_broken(late(operation, 3, "auto", fates=fates, faults_max=2))
 
 
 # --- nested mirrors: with `drawn` 0, every schedule is tried ---------------------------------------------------------

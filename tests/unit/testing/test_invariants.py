@@ -3,7 +3,8 @@
 import errno
 
 from volgraph.graph import ROOT_GFID, Gfid
-from volgraph.testing.sweeps.invariants import Image, Marks, Trial, any_child, broken_by
+from volgraph.testing.sweeps.injection import Moment, Phase
+from volgraph.testing.sweeps.invariants import Image, Majority, Marks, Trial, any_child, broken_by
 from volgraph.translators.storage.memory import Item
 
 SICK = OSError(errno.EIO, "sick")
@@ -143,6 +144,17 @@ def test_what_must_be_refused_is_right_when_it_is() -> None:
     assert acks(FileExistsError(errno.EEXIST, "there")) == []
     assert acks(OSError(errno.EIO, "sick")) == []
     assert acks(None) == ["a change that had to fail was acknowledged"]
+
+
+def test_every_transaction_needs_a_quorum_unless_a_later_read_started_it() -> None:
+    def violations(*read_owners: bytes) -> list[str]:
+        moments = [Moment(child, Phase.OP, 0, "mknod", b"first", answered=True) for child in "abc"]
+        moments.append(Moment("c", Phase.OP, 1, "mknod", b"second", answered=True))
+        trial = Trial("abc", Majority(3), None, b"", moments=moments, read_owners=frozenset(read_owners))
+        return [wrong for _, wrong in broken_by(trial, ["quorum-in-every-phase"])]
+
+    assert "acknowledged although the op succeeded on only 1" in violations()
+    assert violations(b"second") == []
 
 
 def test_a_copy_that_says_itself_that_it_lacks_bytes_is_not_good_for_them() -> None:

@@ -293,9 +293,11 @@ class Bench:
         children = graph.find(FaultInjector)
         for child in children:
             child.decide = lambda moment: OK
+        changing = {moment.owner for child in children for moment in child.moments}
         self._observe(graph)
         self.trial.readings = [("the same client", self._look(graph.top))]
         self._remember(children)
+        self.trial.read_owners = frozenset(moment.owner for moment in self.trial.moments) - changing
         self.read(readers if self.trial.acked and readers else [self.everyone])
         self.early = copy.copy(self.trial)
         self.early.owing = frozenset(number for number, child in enumerate(children) if child.owing)

@@ -94,6 +94,8 @@ class Trial:
     healed_value: Value | OSError = None
     healed_images: Sequence[Image] = ()
     healed_marks: Sequence[Marks] = ()
+    read_owners: frozenset[bytes] = frozenset()
+    """The lock owners in `moments` that first appear after the change, in the read while a reply is outstanding."""
 
     @property
     def acked(self) -> bool:
@@ -202,13 +204,14 @@ def success_had_quorums(trial: Trial) -> Iterator[str]:
     """quorum-in-every-phase: a change succeeds only if each phase had a quorum, and stops at the first without one.
 
     The post-op needs a quorum only if it has to record that a replica missed the change. Each lock owner identifies one
-    transaction.
+    transaction. A heal that a later read starts is not part of the change: it writes only to stale replicas.
     """
-    operating = dict.fromkeys(moment.owner for moment in trial.moments if moment.phase is Phase.OP)
+    moments = [moment for moment in trial.moments if moment.owner not in trial.read_owners]
+    operating = dict.fromkeys(moment.owner for moment in moments if moment.phase is Phase.OP)
     for owner in operating:
-        yield from _had_quorums(trial, [moment for moment in trial.moments if moment.owner == owner])
+        yield from _had_quorums(trial, [moment for moment in moments if moment.owner == owner])
     if not operating:
-        yield from _had_quorums(trial, trial.moments)
+        yield from _had_quorums(trial, moments)
 
 
 def _had_quorums(trial: Trial, moments: Sequence[Moment]) -> Iterator[str]:
