@@ -8,7 +8,7 @@ import logging
 import os
 import stat
 import zlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -52,6 +52,7 @@ from volgraph.graph import (
     XattropKind,
     Xattrs,
     Xdata,
+    cluster_above,
     fail,
     option,
 )
@@ -137,6 +138,12 @@ class Shard(Translator):
         self._removal = Removal(self._blocks)
 
     # --- events and lifecycle -----------------------------------------------------------------------------------------
+
+    def warnings(self) -> Sequence[str]:
+        cluster = cluster_above(self)
+        if cluster is None:
+            return ()
+        return [f"below a mirror, a heal may restore a large file that was deleted: move shard above '{cluster.name}'"]
 
     def notify(self, event: Event) -> None:
         if isinstance(event, ObjectsChanged):

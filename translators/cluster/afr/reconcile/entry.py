@@ -9,7 +9,8 @@ There are three steps, each a list of rules in order:
 1. `why_stale` decides whether the object on one replica has to leave the name. **Removals are decided here.**
 2. `select_versions` finds the objects that have a claim to the name. A reader needs no more, unless the
    result `is_provisional`.
-3. `plan_entry` picks the winner among them, and an action for every other object.
+3. `plan_entry` picks the winner among them, and an action for every other object. That removes duplicates, the
+   losers of an unacknowledged change, and what `--discard` gives up.
 
 The rules do no I/O. They are generators that yield a `Query` for each fact they need, since some cost a tree walk.
 `queries.Prober` answers from the replicas.
