@@ -406,6 +406,10 @@ class Following(ABC):
         return None
 
     @abstractmethod
+    async def accept_target(self) -> None:
+        """Let the next round fill a target that has lost its copy."""
+
+    @abstractmethod
     async def restore(self, request: RestoreRequest, progress: RestoreProgress) -> RestoreReport:
         """Copy files back into the volume."""
 

@@ -7,7 +7,7 @@ import os
 from collections.abc import Collection
 
 from volgraph.graph import Graph, Translator, children_first
-from volgraph.graph.admin import LocalDisk, Membership, Remaining, find_all, members_of, mirrors_in
+from volgraph.graph.admin import Following, LocalDisk, Membership, Remaining, find_all, members_of, mirrors_in
 from volgraph.graph.healing import HealReport
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
@@ -50,6 +50,10 @@ def _unknown(name: str, known: Collection[str]) -> OSError:
 
 async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = True) -> HealReport:
     """See `Admin.accept`."""
+    for node, follower in find_all(graph.nodes, Following).items():
+        if node.name == name:
+            await follower.accept_target()
+            return HealReport()
     parents = _parents_of(graph, name)
     if not parents:
         await _refuse_if_behind_server(graph, name, "--accept")

@@ -93,6 +93,19 @@ def test_a_missing_target_directory_leaves_the_volume_usable_and_is_reported(fol
     assert not lag(run)["in_sync"]
 
 
+def test_the_mount_point_of_an_unmounted_target_is_filled_only_on_request(folder, run):
+    (folder / "far").rename(folder / "unplugged")
+    (folder / "far").mkdir()
+
+    assert run("heal", "v.vol")[0] == 1
+    assert not (folder / "far/docs").exists()
+    assert "run: volgraph heal --accept offsite v.vol" in run("status", "v.vol")[1]
+
+    assert run("heal", "--accept", "offsite", "v.vol")[0] == 0
+    assert (folder / "far/docs/one").read_text() == "one"
+    assert lag(run)["in_sync"]
+
+
 def test_a_keeper_resumes_when_the_target_is_back_and_restores_for_other_processes(folder, run):
     write_spec(folder, delay="0")
     (folder / "far").rename(folder / "unplugged")

@@ -187,6 +187,7 @@ class Follow(Translator):
         return Settings(
             location=self.url or nodes[-1].name,
             identity=json.dumps([self.url, self.endpoint, *map(options_set, nodes)]),
+            scope=json.dumps([self.exclude, bool(is_encrypted)]),
             read_secret=partial(read_secret, self.key_file, self.passphrase_file) if is_encrypted else None,
             exclude=self.exclude,
             delay=self.delay,

@@ -40,7 +40,7 @@ from .helpers import paced, reason_of
 from .restore import Restore
 from .sender import Sender, retry_seconds
 from .state import SUMMARY_PREFIX, Summary
-from .store import NOT_OWNER, RESTORE, Store, text_of
+from .store import EMPTIED, NOT_OWNER, RESTORE, Store, text_of
 from .target import Target
 
 log = logging.getLogger("volgraph")
@@ -64,6 +64,8 @@ class Settings:
     """How messages name the target."""
     identity: str
     """Differs between targets, even if the spec gives them the same name."""
+    scope: str
+    """Differs if the same volume needs other objects on the target."""
     read_secret: Callable[[], Secret] | None
     exclude: Sequence[str]
     delay: float
@@ -80,11 +82,16 @@ class _Heal:
     report: HealReport = attrs.field(factory=HealReport)
 
 
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
 class Follower(Following, Diagnosable):
     def __init__(self, node: Translator, target: Target, changes: Changes, settings: Settings) -> None:
         self._node, self._child, self._clock = node, node.child, node.seams.clock
         self._target, self._changes, self._settings = target, changes, settings
-        self._summary_key = SUMMARY_PREFIX + hashlib.sha256(settings.identity.encode()).hexdigest()[:12]
+        self._summary_key = SUMMARY_PREFIX + _digest(settings.identity)
+        self._scope = _digest(settings.scope)
         self._summary: Summary | None = None
         self._stored: Summary | None = None
         self._has_finished_a_round = False
@@ -197,7 +204,8 @@ class Follower(Following, Diagnosable):
         if before.error:
             log.warning("%s: %s is reachable again", self._node.name, self._settings.location)
         left = (catalog.todo_count, catalog.todo_bytes, catalog.oldest_todo() or 0, next(self._obstacles(), ""))
-        self._summary, self._remedies, self._has_finished_a_round = Summary(began, *left), (), True
+        self._summary = Summary(began, *left, scope=self._scope)
+        self._remedies, self._has_finished_a_round = (), True
         # An idle round writes nothing. The write would wake the followers of other clients, and theirs this one.
         if is_full or sender.done or self._stored != attrs.evolve(self._summary, began=(self._stored or before).began):
             await self._save_summary()
@@ -235,10 +243,10 @@ class Follower(Following, Diagnosable):
         objects = max(catalog.todo_count, left.objects, len(self._changes.recorded))
         times = (catalog.oldest_todo(), self._changes.since, left.since, summary.failed_at)
         now = self._clock.time_ns()
-        is_known = scanner.is_complete and (self._has_finished_a_round or not self._sender.doubt)
+        is_current = summary.scope == self._scope and (self._has_finished_a_round or not self._sender.doubt)
         return Lag(
             target=self._settings.location,
-            in_sync=is_known and not (objects or any(times) or self._sender.has_unsaved_rows),
+            in_sync=scanner.is_complete and is_current and not (objects or any(times) or self._sender.has_unsaved_rows),
             seconds=max(now - min(filter(None, times), default=now), 0) / 1e9,
             bytes=max(catalog.todo_bytes, left.bytes),
             objects=objects,
@@ -257,7 +265,9 @@ class Follower(Following, Diagnosable):
     def _failure(self) -> Iterator[Problem]:
         """Yield the failure of the last round. One that time may cure is only a notice, until the lag is too long."""
         if (summary := self._summary) is not None and summary.error:
-            remedies = self._remedies or [RESTORE] * (summary.cause == NOT_OWNER) or [RETRY]
+            accept = Remedy("otherwise, to fill it again", ("volgraph", "heal", "--accept", self._node.name, SPEC))
+            by_cause = {NOT_OWNER: [RESTORE], EMPTIED: [Remedy("if its disk is not mounted, mount it"), accept]}
+            remedies = self._remedies or by_cause.get(summary.cause, [RETRY])
             code, impact = summary.cause or "not-sent", Impact.DEGRADED if summary.cause else Impact.NOTICE
             yield Problem(code, self._node.name, self._failure_text(summary.error), tuple(remedies), impact)
 
@@ -299,6 +309,17 @@ class Follower(Following, Diagnosable):
         report.pending += [self._item(each.path, f"not deleted: {self._sender.doubt}") for each in held]
         return report
 
+    async def accept_target(self) -> None:
+        async with self._turn:
+            self._sender.is_loaded = False
+            await self._sender.claim(again=True)
+            await self._forget_rounds()
+
+    async def _forget_rounds(self) -> None:
+        """Drop what is known about the target, which has just become this volume's."""
+        self._sender.is_loaded, self._remedies, self._summary = False, (), Summary()
+        await self._save_summary()
+
     def _report_sent(self, path: bytes) -> None:
         for heal in self._heals if path else ():
             if len(heal.report.healed) < LISTED_MAX:
@@ -324,7 +345,5 @@ class Follower(Following, Diagnosable):
                 self._changes.record_everything()
                 self._node.rise(ObjectsChanged(self._node))
             if report.took_over:
-                self._sender.is_loaded, self._remedies = False, ()
-                self._summary = Summary()
-                await self._save_summary()
+                await self._forget_rounds()
             return report

@@ -47,7 +47,7 @@ from .catalog import Entry, Row
 from .helpers import ancestors_of, for_each, look_up, making, name_of, paced, parent_of, reason_of
 from .scanner import RESTORING
 from .state import new_volume_id, volume_id
-from .store import MARKER, Store, bytes_of, described_by, own_key
+from .store import MARKER, META, OTHER_KEY, Outdated, Store, bytes_of, described_by, own_key
 from .target import PIECE_BYTES
 
 CONCURRENCY = 16
@@ -56,6 +56,8 @@ FAILURES_MAX = 100
 """After this many failed downloads in a row, the target is taken to be offline."""
 NOT_PERMITTED = (errno.EPERM, errno.EACCES, errno.EOPNOTSUPP, errno.EINVAL, errno.E2BIG, errno.ERANGE)
 SET_ID = stat.S_ISUID | stat.S_ISGID
+UNFINISHED = stat.S_ISVTX | 0o700
+"""The mode of a new directory until its entries are restored. By it, a later restore knows that it must finish one."""
 MISSED = (RestoreOutcome.EXISTS, RestoreOutcome.FAILED)
 DIFFERENT = "the volume has a different version"
 DAMAGED = "it is damaged on the target"
@@ -75,8 +77,6 @@ class Restore:
         self._report = RestoreReport()
         self._noted = Counter[bool]()
         self._failures = 0
-        self._made_above = set[bytes]()
-        """The directories that were created to hold the requested path."""
 
     async def run(self) -> RestoreReport:
         store, report, request = self._store, self._report, self._request
@@ -84,18 +84,30 @@ class Restore:
             raise OSError(errno.ENOENT, f"{store.location} holds no copy of a volume")
         await store.unlock()
         await store.load()
+        if not self._catalog.row_count and not store.damage and any(map(OTHER_KEY.fullmatch, self._catalog.keys())):
+            self._note(RestoreOutcome.FAILED, META.encode(), "the index is missing")
         await for_each(self._catalog.keys(), self._adopt, CONCURRENCY)
         for key, reason in store.damage.items():
             self._note(RestoreOutcome.FAILED, key.encode(), f"{reason}; files may be missing or outdated")
         if request.path and next(self._rows(), None) is None:
             raise OSError(errno.ENOENT, f"not found on {store.location}", os.fsdecode(b"/" + request.path))
+        report.is_owner = await volume_id(self._volume) == store.owner
         await self._restore_objects()
-        ours = await volume_id(self._volume)
-        report.is_owner = ours == store.owner
-        if not report.is_owner and request.take_over and not request.path and (request.anyway or not report.missed):
-            await store.take_over(ours or await new_volume_id(self._volume))
-            report.is_owner = report.took_over = True
+        if not report.is_owner and request.take_over and not request.path:
+            await self._take_over()
         return report
+
+    async def _take_over(self) -> None:
+        """The next round deletes what this volume lacks, so it must have all that the target has now."""
+        store, report = self._store, self._report
+        store.expire()
+        try:
+            await store.verify()
+        except Outdated:
+            self._note(RestoreOutcome.FAILED, META.encode(), "another volume has written to the target meanwhile")
+        if self._request.anyway or not report.missed:
+            await store.take_over(await volume_id(self._volume) or await new_volume_id(self._volume))
+            report.is_owner = report.took_over = True
 
     async def _adopt(self, key: str) -> None:
         """Add a row for a file that a follower uploaded and did not index, or whose segment is damaged."""
@@ -163,17 +175,23 @@ class Restore:
                 await self._volume.unlink(self._call, Loc(iatt.gfid, place.parent, place.name))
                 iatt = None
             if iatt is None:
-                iatt = (await self._volume.mkdir(making(self._volume, self._call), place, 0o700, 0)).iatt
-                self._made_above.update([each] * (not self._is_requested(each)))
+                iatt = (await self._volume.mkdir(making(self._volume, self._call), place, UNFINISHED, 0)).iatt
                 self._report.restored += 1
             else:
                 self._report.unchanged += self._is_requested(each)
             self._catalog.set_entry(Entry.of(each, iatt))
 
     async def _finish_directory(self, entry: Entry, path: bytes, row: Row | None) -> None:
-        if row is not None and (self._is_requested(path) or path in self._made_above):
-            await self._set_attributes(path, Gfid(entry.gfid), row)
-        await self._volume.fsyncdir(self._call, Fd(Gfid(entry.gfid), is_dir=True))
+        """A directory that existed keeps its attributes. A new volume gets those of the root, and all mtimes."""
+        gfid, is_new_volume = Gfid(entry.gfid), not self._report.is_owner
+        is_unfinished = stat.S_IMODE(entry.mode) & ~stat.S_ISGID == UNFINISHED
+        may_change = self._request.overwrite or (is_new_volume and not path)
+        if row is not None and (is_unfinished or (may_change and self._is_requested(path))):
+            await self._set_attributes(path, gfid, row)
+        elif row is not None and is_new_volume and self._is_requested(path):
+            with suppress(PermissionError):
+                await self._volume.setattr(self._call, Loc(gfid), NewAttributes(mtime_ns=row.mtime))
+        await self._volume.fsyncdir(self._call, Fd(gfid, is_dir=True))
 
     # --- files, symlinks and special files ----------------------------------------------------------------------------
 

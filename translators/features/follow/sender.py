@@ -18,7 +18,7 @@ import anyio.lowlevel
 
 from volgraph.graph import Call, Fd, Gfid, Loc, ReplyFuture, State, Translator, children_first, read_in_full
 from volgraph.graph.helpers import STEP_NS
-from volgraph.graph.status import Code
+from volgraph.graph.status import Code, refusal
 from volgraph.graph.status.probe import query
 from volgraph.graph.status.tree import NodeStatus, with_served
 from volgraph.translators.common.encryption import Sealer
@@ -29,6 +29,7 @@ from .helpers import ancestors_of, for_each, look_up, paced, reason_of, together
 from .scanner import Scanner
 from .state import new_volume_id, volume_id
 from .store import (
+    EMPTIED,
     MARKER,
     OTHER,
     OTHER_KEY,
@@ -151,6 +152,16 @@ class Sender:
         self._confirmed = self._catalog.next_stamp()
         await self.scanner.scan()
 
+    async def _survey_as_owner(self) -> None:
+        """Raise `Outdated` if another volume is below now, as when a server comes back without its disk."""
+        await self._check_id()
+        await self.survey()
+        await self._check_id()
+
+    async def _check_id(self) -> None:
+        if self.is_loaded and await volume_id(self._child) != self._store.owner:
+            raise Outdated
+
     # --- a round ------------------------------------------------------------------------------------------------------
 
     async def round(self, verify: bool = False, retry: bool = False) -> None:
@@ -174,10 +185,10 @@ class Sender:
 
     async def _round(self, verify: bool, retry: bool) -> None:
         self._store.expire()
-        await self.survey()
+        await self._survey_as_owner()
         if not self.is_loaded:
             await self._load(verify)
-            await self.survey()
+            await self._survey_as_owner()
         self._was_obstructed, self._delete_error = False, None
         await self._send_all(retry)
         if self._was_obstructed:  # a file has become a directory or the reverse, and the old one is deleted now
@@ -201,7 +212,7 @@ class Sender:
             """Keep a backlog from delaying deletions, and a large file from delaying small ones."""
             while not await self._clock.within(CYCLE_SECONDS, all_sent):
                 self._store.expire()
-                await self.survey()
+                await self._survey_as_owner()
                 await self._remove()
                 if small_sent.settled:
                     await self._upload(Lane.SMALL, self._clock.monotonic() + CYCLE_SECONDS)
@@ -211,15 +222,22 @@ class Sender:
         await self._remove()
         await self._commit()
 
-    async def _load(self, verify: bool) -> None:
-        """Claim the target or check that it is ours, read it, and mark all differences."""
-        store, catalog = self._store, self._catalog
+    async def claim(self, again: bool) -> None:
+        """Claim the target or check that it is ours. One that had a copy and is empty now needs `again`."""
+        store = self._store
         owner, ours = await store.read_owner(), await volume_id(self._child)
         if not owner:
             await store.require_empty()
+            if self.scanner.sent_until and not again:
+                raise refusal(errno.ENODEV, f"{store.location} had a copy, and is empty now", cause=EMPTIED)
             await store.claim(ours or await new_volume_id(self._child))
         elif owner != ours:
             raise store.not_ours()
+
+    async def _load(self, verify: bool) -> None:
+        """Read the target, and mark all differences."""
+        store, catalog = self._store, self._catalog
+        await self.claim(again=False)
         await store.unlock()
         self.scanner.has_index = False
         await store.load()

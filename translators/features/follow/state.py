@@ -42,7 +42,7 @@ async def new_volume_id(child: Translator) -> str:
 
 @attrs.frozen
 class Summary:
-    """The outcome of the last round. It lets a new process estimate the lag, and never decides what is sent."""
+    """The outcome of the last round. It lets a new process estimate the lag, and never decides which files are sent."""
 
     began: int = 0
     """The start of the last round that ran to its end, in nanoseconds since the epoch."""
@@ -58,6 +58,8 @@ class Summary:
     """The problem code of that error, if only the operator can fix it."""
     failed_at: int = 0
     """The first of the failures since the last round that succeeded."""
+    scope: str = ""
+    """A hash of the options that decided what the round sent, and how."""
 
     @classmethod
     async def read(cls, child: Translator, key: str) -> Summary:

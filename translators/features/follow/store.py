@@ -51,6 +51,8 @@ XATTR_PREFIXES = ("user.", "security.", "system.posix_acl_")
 
 NOT_OWNER = "not-owner"
 """The problem code for a target that belongs to another volume, or to none."""
+EMPTIED = "emptied"
+"""The problem code for a target that has lost its copy. It may be the mount point of a disk that is not mounted."""
 RESTORE = Remedy("if this volume replaces a lost one", ("volgraph", "restore", SPEC))
 
 # --- paths and keys ---------------------------------------------------------------------------------------------------
@@ -165,7 +167,7 @@ def _validate(path: bytes, row: Row) -> None:
 
 
 class Outdated(Exception):
-    """The owner record or the index has changed on the target since it was read."""
+    """The owner record, the index or the id of the volume has changed since it was read."""
 
 
 @attrs.define(eq=False)

@@ -476,6 +476,67 @@ async def test_a_restore_takes_the_target_over_and_the_old_volume_is_refused(kin
         assert await codes(old) == ["not-owner"]
 
 
+async def test_a_target_that_changes_during_a_restore_is_not_taken_over():
+    site = Site()
+    async with site.open() as old, site.open(new_disks()) as new:
+        await old.write_bytes("/f", b"x")
+        await heal(old)
+        get = site.bucket.get
+
+        async def get_after_a_round(key, sink):
+            if key == "f":
+                await old.write_bytes("/late", b"y")
+                await heal(old)
+            return await get(key, sink)
+
+        site.bucket.get = get_after_a_round
+        report = await new.admin.restore()
+        assert (report.missed, report.took_over) == (1, False)
+
+        assert (await new.admin.restore()).took_over
+        assert await new.read_bytes("/late") == b"y"
+
+
+async def test_an_encrypted_target_without_its_index_is_not_taken_over(key_file):
+    site = Site(key_file=key_file)
+    async with site.open() as volume:
+        await volume.write_bytes("/f", b"x")
+        await heal(volume)
+    del site.bucket.objects[segment_key(1)]
+
+    async with site.open(new_disks()) as new:
+        report = await new.admin.restore()
+
+    assert (report.missed, report.took_over) == (1, False)
+
+
+async def test_a_server_that_comes_back_without_its_disk_deletes_nothing():
+    site, network, disk = Site(delay=1), SimNetwork(1), new_disks()[0]
+
+    def serving(store):
+        server = Server("server", [Memory("brick", store=store)], listen_port=24007, auth={"brick": "*"})
+        return Graph(server, simulated(1, "server", network))
+
+    node = Client("brick", remote_host="server", remote_port=24007, remote_subvolume="brick")
+    async with anyio.create_task_group() as tasks:
+
+        async def serve():
+            for each in (disk, new_disks()[0], disk):
+                async with serving(each):
+                    await anyio.sleep(1000)
+
+        tasks.start_soon(serve)
+        await anyio.sleep(1)
+        async with volgraph.open(site.follow(node), seams=simulated(1, "client", network)) as volume:
+            await volume.write_bytes("/f", b"x")
+            await anyio.sleep(1500)
+            assert (await volume.listdir("/"), await site.files()) == ([], {"f": b"x"})
+            assert "not-owner" in await codes(volume)
+
+            await anyio.sleep(1000)
+            assert (await codes(volume), await site.files()) == ([], {"f": b"x"})
+
+
 async def test_a_replaced_disk_inherits_the_id():
     site = Site()
     async with site.open() as volume:
@@ -584,6 +645,17 @@ async def test_a_new_process_knows_the_lag_and_the_last_failure_without_the_targ
     assert await lag_after(lambda volume: volume.unlink("/f")) == (False, 0, True)
 
 
+async def test_a_copy_that_was_made_with_other_options_is_not_in_sync(key_file):
+    site = Site()
+    async with site.open(exclude="/f") as volume:
+        await volume.write_bytes("/f", b"x")
+        await heal(volume)
+
+    for options, in_sync in ({"exclude": "/f"}, True), ({}, False), ({"exclude": "/f", "key_file": key_file}, False):
+        async with site.open(**options) as volume:
+            assert (await lag(volume)).in_sync is in_sync
+
+
 async def test_a_heal_shows_its_progress():
     site = Site(rate="1MB")
     async with site.open() as volume, anyio.create_task_group() as tasks:
@@ -616,6 +688,38 @@ async def test_a_restore_of_a_path_keeps_existing_files_unless_told_otherwise():
         assert await volume.read_bytes("/a/b/edited") == b"old"
         with pytest.raises(FileNotFoundError):
             await volume.admin.restore("/never")
+
+
+async def test_a_restore_keeps_the_attributes_of_existing_directories_unless_told_otherwise():
+    async def modes():
+        return [stat.S_IMODE((await volume.stat(path)).st_mode) for path in ("/", "/private")]
+
+    async with Site().open() as volume:
+        await volume.mkdir("/private")
+        await heal(volume)
+        before = await modes()
+        for path in ("/", "/private"):
+            await volume.chmod(path, 0o700)
+
+        await volume.admin.restore()
+        assert await modes() == [0o700, 0o700]
+
+        await volume.admin.restore(overwrite=True)
+        assert await modes() == before
+
+
+async def test_a_restore_of_one_file_and_then_of_the_rest_equals_the_volume():
+    site = Site()
+    async with site.open() as volume:
+        await populate(volume)
+        await heal(volume)
+        expected = await tree_of(volume)
+
+    async with site.open(new_disks()) as volume:
+        await anyio.sleep(10)
+        await volume.admin.restore("/docs/nothing")
+        await volume.admin.restore()
+        assert await tree_of(volume) == expected
 
 
 async def test_an_interrupted_restore_resumes_and_only_then_takes_over():
