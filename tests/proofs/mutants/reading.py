@@ -5,11 +5,11 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any
 from unittest import mock
 
-from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused
+from tests.proofs.mutants.hunts import Mutant, broken, by_scenario, must, refused
 from tests.proofs.mutants.stage import Person, stage
 from volgraph.graph import ROOT_GFID, Acknowledged, Call, Entries, Fd, Gfid, Loc, Outcome, Renamed, Translator, fail
 from volgraph.testing.sweeps.injection import failing
@@ -307,6 +307,26 @@ async def a_listing_whose_child_goes_away() -> None:
         must(names == [b"1", b"2", b"3", b"4"], "posix-semantics", f"listed: {names}")
 
 
+def trusts_a_reply_from_before_the_heal() -> AbstractContextManager[object]:
+    return mock.patch.object(lookup, "_confirm", mock.AsyncMock())
+
+
+async def a_heal_that_overtakes_a_lookup() -> None:
+    """The stale replica replies with a removed file, and is healed before the reader asks for the journal."""
+    async with stage(clients=2, quorum_type="none") as (healer, reader):
+        await healer.make(b"f", b"text")
+        healer.connections[1].go_down()
+        await healer.unlink(b"f")
+        healer.connections[1].come_up()
+        reader.connections[0].before["getxattr"] = 2
+        found = reader.afr.tasks.start(reader.find(b"f"))
+        await reader.afr.seams.clock.sleep(1)
+        must((await healer.afr.heal()).clean, "heal-converges", "the removal is not healed")
+        with suppress(FileNotFoundError):
+            await found
+            broken("acked-writes-kept", "a lookup finds the removed file")
+
+
 READING = (
     Mutant(
         "L34",
@@ -377,5 +397,11 @@ READING = (
         "a listing goes on where another copy has other offsets",
         any_copy_goes_on_with_a_listing,
         by_scenario(a_listing_whose_child_goes_away),
+    ),
+    Mutant(
+        "L80",
+        "a removed entry is taken for an out-of-band addition once a heal has cleared the journal",
+        trusts_a_reply_from_before_the_heal,
+        by_scenario(a_heal_that_overtakes_a_lookup),
     ),
 )
