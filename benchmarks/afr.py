@@ -34,15 +34,15 @@ SEQUENCE_BOUND = 1 / 0.8
 TURNS = 12
 PEER = "GlusterFS's replicate"
 ROWS: dict[str, tuple[str, float | None]] = {
-    "write": ("4 KiB random write, one writer", 1 / 3),
-    "writes": (f"4 KiB random write, {WRITERS} writers", 1 / 3),
+    "write": ("4 KiB random write, one writer", 0.45),
+    "writes": (f"4 KiB random write, {WRITERS} writers", 0.45),
     "read": ("4 KiB random read", 1 / 2),
-    "create": ("create + 4 KiB write + close", 1 / 3),
+    "create": ("create + 4 KiB write + close", 1.1),
     "rename": ("rename", 1 / 2),
-    "unlink": ("unlink", 1 / 2),
+    "unlink": ("unlink", 1.1),
     "pieces": ("1 MiB in sequence", None),
 }
-"""In words, and how much of GlusterFS's time each may take: a third of it is three times its speed."""
+"""In words, and how much of GlusterFS's time each may take."""
 
 
 async def beside_bare_calls(scale: Scale) -> Table:

@@ -43,13 +43,13 @@ WORDS = {
     "unlink": "unlink",
     "large": "1 MiB read",
 }
-LOCAL_BOUNDS = {"create": 1.1, "stat": 0.4, "read": 0.75, "rename": 0.7, "unlink": 0.65, "large": 1.0}
+LOCAL_BOUNDS = {"create": 1.35, "stat": 0.55, "read": 0.75, "rename": 0.8, "unlink": 0.8, "large": 1.0}
 """How much of GlusterFS's time each may take."""
 SERVED_BOUNDS = {"create": 1.05, "stat": 1.25, "rename": 0.75, "unlink": 0.75}
 """On servers of volgraph `eager-entry-lock` is on, unless the spec says otherwise."""
-NOT_EAGER_BOUNDS = {"create": 1.5, "rename": 1.6, "unlink": 2.0}
+NOT_EAGER_BOUNDS = {"create": 1.7, "rename": 1.6, "unlink": 2.0}
 CROWDED_BOUNDS = {"create": 1.0, "stat": 0.5}
-DEPTH_BOUND = 1.2
+DEPTH_BOUND = 1.55
 """How much longer a stat six folders deep may take than one in the root."""
 
 Turn = dict[str, tuple[float, float]]

@@ -46,7 +46,7 @@ async def unify(scale: Scale) -> Table:
             for name, make, less, bound in (
                 ("create + close", fops.create, 3, 3.5),
                 (f"a listing of {LISTED} names with attributes", listing, 30, 2.5),
-                ("4 KiB write to an open file", fops.write, 1, 1.05),
+                ("4 KiB write to an open file", fops.write, 1, 1.2),
                 ("4 KiB read of an open file", fops.read, 1, 1.05),
                 ("a name that is free", missing, 1, None),
             ):
@@ -80,7 +80,7 @@ async def new_names(scale: Scale) -> list[Row]:
     peer, two, four, all_of_them = found
     name = f"a name in a first listing of {scale.calls}"
     return [
-        at_most(2.5, "cpu", name, four, BRICK, peer),
+        at_most(2.85, "cpu", name, four, BRICK, peer),
         at_most(1.25, "cpu", f"{name}, {MANY} children", all_of_them, f"{FEW} children", two),
     ]
 

@@ -89,9 +89,7 @@ def test_a_change_that_is_followed_is_not_taken_for_an_unseen_one(way):
 
 @pytest.mark.parametrize("way", ways.NOTICED, ids=lambda way: way.__name__)
 def test_a_change_past_the_functions_of_python_is_noticed(way):
-    with pytest.raises(
-        ValueError, match=r"^a: changed without Python's file functions"
-    ):
+    with pytest.raises(ValueError, match=r"^a: changed without Python's file functions"):
         survives(way, lambda folder, promised: None)
 
 
