@@ -1,10 +1,12 @@
 """A mirror accepts a child that does not keep the journal, and warns of it."""
 
+import anyio
 import pytest
 
 import volgraph
 from tests.support.kit.legs import Forgetful
 from tests.support.protocol.wired import wired
+from tests.support.waiting import HANG_SECONDS, POLL_SECONDS
 from volgraph import Translator
 from volgraph.graph import EVERYTHING, link
 from volgraph.translators import Afr, Distribute, Memory, Unify
@@ -30,7 +32,9 @@ def distribute():
 async def test_the_status_and_the_log_warn(leg, warns, caplog):
     async with volgraph.open(Afr("mirror", [Memory("a"), leg()]), wait=60) as vol:
         await vol.write_bytes("/f", b"text")
-        health = await vol.health()
+        with anyio.fail_after(HANG_SECONDS):  # the healer's first pass may see the write in progress
+            while (health := await vol.health()).verdict == "healing":  # noqa: ASYNC110
+                await anyio.sleep(POLL_SECONDS)
         is_served = any(node.remote for node in vol.graph.nodes)
 
     assert health.verdict == "healthy"
