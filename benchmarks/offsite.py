@@ -54,16 +54,16 @@ end-volume
 async def offsite(scale: Scale) -> Table:
     files = FILES if scale == FULL else DIRECTORIES
     with TemporaryDirectory(prefix="volgraph-bench-") as name:
-        folder = Path(name)
-        rows = [*await writers(scale, folder), *await catching_up(folder, files, scale == FULL), *await requests()]
+        workdir = Path(name)
+        rows = [*await writers(scale, workdir), *await catching_up(workdir, files, scale == FULL), *await requests()]
     return Table("offsite", "a local mirror with a copy that is 60 ms away (wall time)", "wall", rows)
 
 
 # --- the far side -----------------------------------------------------------------------------------------------------
 
 
-def new_directory(folder: Path) -> Path:
-    (made := folder / os.urandom(4).hex()).mkdir()
+def new_directory(workdir: Path) -> Path:
+    (made := workdir / os.urandom(4).hex()).mkdir()
     return made
 
 
@@ -96,8 +96,8 @@ def far_away(port: int) -> Iterator[int]:
 
 
 @contextmanager
-def far_server(folder: Path) -> Iterator[Translator]:
-    port, brick = free_port(), new_directory(folder)
+def far_server(workdir: Path) -> Iterator[Translator]:
+    port, brick = free_port(), new_directory(workdir)
     (spec := brick.with_suffix(".vol")).write_text(SERVED.format(port=port, brick=brick))
     with listening(port, sys.executable, "-m", "volgraph", "serve", spec), far_away(port) as near:
         yield Client("far", remote_host="127.0.0.1", remote_port=near, remote_subvolume="far")
@@ -131,12 +131,12 @@ async def relay(near: int, far: int) -> None:
 # --- the rows ---------------------------------------------------------------------------------------------------------
 
 
-def mirror(folder: Path) -> Translator:
-    top: Translator = disk_mirror(new_directory(folder), new_directory(folder))
+def mirror(workdir: Path) -> Translator:
+    top: Translator = disk_mirror(new_directory(workdir), new_directory(workdir))
     return top
 
 
-async def writers(scale: Scale, folder: Path) -> list[Row]:
+async def writers(scale: Scale, workdir: Path) -> list[Row]:
     """The best turn shows the cost of the hook. Rounds share the writer's event loop, and may slow the others."""
     data, numbers, rows = bytes(FILE_BYTES), count(), []
 
@@ -147,9 +147,9 @@ async def writers(scale: Scale, folder: Path) -> list[Row]:
 
         return Case(run)
 
-    with far_server(folder) as far:
+    with far_server(workdir) as far:
         async with AsyncExitStack() as stack:
-            tops = Follow("offsite", [mirror(folder)], target=far), mirror(folder)
+            tops = Follow("offsite", [mirror(workdir)], target=far), mirror(workdir)
             volumes = [await stack.enter_async_context(volgraph.open(top)) for top in tops]
             names = {"create": lambda: f"/{next(numbers)}", "overwrite": lambda: "/file"}
             for title, name in names.items():
@@ -164,8 +164,8 @@ async def timed(series: Series, work: Awaitable[object]) -> None:
     series.add(time.perf_counter() - wall, time.process_time() - cpu)
 
 
-async def catch_up(series: Series, folder: Path, source: Path, **options: object) -> None:
-    async with volgraph.open(Follow("offsite", [mirror(folder)], delay=NEVER, **options)) as volume:  # type: ignore[arg-type]
+async def catch_up(series: Series, workdir: Path, source: Path, **options: object) -> None:
+    async with volgraph.open(Follow("offsite", [mirror(workdir)], delay=NEVER, **options)) as volume:  # type: ignore[arg-type]
         assert (await volume.heal()).clean
         await volume.copy_in(source, "/files")
         await timed(series, volume.heal())
@@ -173,8 +173,8 @@ async def catch_up(series: Series, folder: Path, source: Path, **options: object
         assert lag.in_sync
 
 
-async def catching_up(folder: Path, files: int, is_full: bool) -> list[Row]:
-    source = new_directory(folder)
+async def catching_up(workdir: Path, files: int, is_full: bool) -> list[Row]:
+    source = new_directory(workdir)
     for number in range(files):
         (source / str(number % DIRECTORIES)).mkdir(exist_ok=True)
         (source / str(number % DIRECTORIES) / str(number)).write_bytes(os.urandom(FILE_BYTES))
@@ -182,20 +182,20 @@ async def catching_up(folder: Path, files: int, is_full: bool) -> list[Row]:
     missing = seaweedfs.missing_programs() or ("" if find_spec("obstore") else "obstore")
     bucket = Row(to_bucket, not_run=missing or "only in a full run")
     return [
-        await beside_rsync(to_server, folder, source, TURNS if is_full else 1),
-        await beside_rclone(to_bucket, folder, source) if is_full and not missing else bucket,
+        await beside_rsync(to_server, workdir, source, TURNS if is_full else 1),
+        await beside_rclone(to_bucket, workdir, source) if is_full and not missing else bucket,
     ]
 
 
-async def beside_rsync(title: str, folder: Path, source: Path, turns: int) -> Row:
+async def beside_rsync(title: str, workdir: Path, source: Path, turns: int) -> Row:
     """rsync runs without `--fsync`, whereas every file that volgraph sends is durable before it gets its name."""
     ours, peer = Series(), Series()
     for _ in range(turns):
-        with far_server(folder) as far:
-            await catch_up(ours, folder, source, target=far)
+        with far_server(workdir) as far:
+            await catch_up(ours, workdir, source, target=far)
         if shutil.which("rsync") is None:
             return Row(title, ours, not_run="rsync")
-        port, module = free_port(), new_directory(folder)
+        port, module = free_port(), new_directory(workdir)
         settings = f"use chroot = no\n[far]\npath = {module}\nread only = no\n" + "uid = 0\ngid = 0\n" * (
             not os.geteuid()
         )
@@ -206,13 +206,13 @@ async def beside_rsync(title: str, folder: Path, source: Path, turns: int) -> Ro
     return at_most(CATCH_UP_BOUND, "wall", title, ours, "rsync -a", peer)
 
 
-async def beside_rclone(title: str, folder: Path, source: Path) -> Row:
+async def beside_rclone(title: str, workdir: Path, source: Path) -> Row:
     """rclone gets as many concurrent transfers as volgraph uses, four times its default."""
     ours, peer = Series(), Series()
     with ExitStack() as stack:
-        server = stack.enter_context(seaweedfs.running_server(new_directory(folder)))
+        server = stack.enter_context(seaweedfs.running_server(new_directory(workdir)))
         server = server._replace(port=stack.enter_context(far_away(server.port)))
-        await catch_up(ours, folder, source, **server.options("ours"))
+        await catch_up(ours, workdir, source, **server.options("ours"))
         sync = ("sync", "--transfers=16", source, f"s3:{seaweedfs.BUCKET}/peer")
         await timed(peer, anyio.to_thread.run_sync(server.rclone, *sync))
     return at_most(CATCH_UP_BOUND, "wall", title, ours, "rclone sync", peer)

@@ -43,10 +43,10 @@ PLUGINS = {
 
 async def trash(scale: Scale) -> Table:
     contenders = {}
-    with TemporaryDirectory(prefix="volgraph-bench-", dir=in_memory()) as folder:
+    with TemporaryDirectory(prefix="volgraph-bench-", dir=in_memory()) as workdir:
         async with AsyncExitStack() as stack:
             for number, (name, cls) in enumerate({PEER: None, "trash": Trash, **PLUGINS}.items()):
-                mirror = afr.mirror(Path(folder) / str(number))
+                mirror = afr.mirror(Path(workdir) / str(number))
                 volume = await stack.enter_async_context(volgraph.open(cls("top", [mirror]) if cls else mirror))
                 contenders[name] = Contender(by_volume(volume))
             order = list(contenders.values())

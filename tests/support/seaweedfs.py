@@ -24,7 +24,7 @@ def missing_programs():
 
 class S3Server(NamedTuple):
     port: int
-    folder: Path
+    workdir: Path
 
     @property
     def endpoint(self):
@@ -32,20 +32,20 @@ class S3Server(NamedTuple):
 
     def options(self, prefix):
         """Return the keywords of a `Follow` node that writes below `prefix`."""
-        credentials = str(self.folder / "credentials")
+        credentials = str(self.workdir / "credentials")
         return {"url": f"s3://{BUCKET}/{prefix}", "endpoint": self.endpoint, "credentials_file": credentials}
 
     def rclone(self, *words, check=True):
         """Run rclone, to which the server is the remote `s3:`."""
         remote = {"TYPE": "s3", "PROVIDER": "SeaweedFS", "ENDPOINT": self.endpoint, "ENV_AUTH": "false"}
         remote |= {"ACCESS_KEY_ID": KEY_ID, "SECRET_ACCESS_KEY": SECRET}
-        environment = {f"RCLONE_CONFIG_S3_{name}": value for name, value in remote.items()} | _isolated(self.folder)
+        environment = {f"RCLONE_CONFIG_S3_{name}": value for name, value in remote.items()} | _isolated(self.workdir)
         command = [shutil.which("rclone"), "--config=", "--retries=1", "--low-level-retries=2", *map(str, words)]
         return subprocess.run(command, env=environment, capture_output=True, check=check, timeout=10 * HANG_SECONDS)
 
 
-def _isolated(folder):
-    return {"HOME": str(folder), "AWS_EC2_METADATA_DISABLED": "true"}
+def _isolated(workdir):
+    return {"HOME": str(workdir), "AWS_EC2_METADATA_DISABLED": "true"}
 
 
 def _free_ports(count):
@@ -54,14 +54,14 @@ def _free_ports(count):
 
 
 @contextmanager
-def running_server(folder):
+def running_server(workdir):
     """Yield a server that has an empty bucket. It is started again if another process took one of its ports."""
     identity = {"name": "test", "credentials": [{"accessKey": KEY_ID, "secretKey": SECRET}], "actions": ["Admin"]}
-    (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
-    (folder / "credentials").write_text(f"AWS_ACCESS_KEY_ID={KEY_ID}\nAWS_SECRET_ACCESS_KEY={SECRET}\n")
+    (workdir / "s3.json").write_text(json.dumps({"identities": [identity]}))
+    (workdir / "credentials").write_text(f"AWS_ACCESS_KEY_ID={KEY_ID}\nAWS_SECRET_ACCESS_KEY={SECRET}\n")
     for attempt in range(3):
         ports = _free_ports(len(PORT_FLAGS))
-        (folder / f"data{attempt}").mkdir()
+        (workdir / f"data{attempt}").mkdir()
         command = [
             *(shutil.which("weed"), "server", f"-dir=data{attempt}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"),
             *("-master.telemetry=false", "-master.volumeSizeLimitMB=256", "-volume.max=30", "-volume.minFreeSpace=0"),
@@ -69,10 +69,10 @@ def running_server(folder):
             *("-s3.port.iceberg=0", "-s3.iam=false"),
             *(f"{flag}={port}" for flag, port in zip(PORT_FLAGS, ports, strict=True)),
         ]
-        with (folder / "log").open("wb") as log:
-            process = subprocess.Popen(command, cwd=folder, env=_isolated(folder), stdout=log, stderr=log)
+        with (workdir / "log").open("wb") as log:
+            process = subprocess.Popen(command, cwd=workdir, env=_isolated(workdir), stdout=log, stderr=log)
         try:
-            if _wait_until_ready(server := S3Server(ports[0], folder), process):
+            if _wait_until_ready(server := S3Server(ports[0], workdir), process):
                 yield server
                 return
         finally:
@@ -81,7 +81,7 @@ def running_server(folder):
             for port in ports:  # its gRPC sockets, whose directory cannot be chosen
                 for leftover in Path("/tmp").glob(f"seaweedfs-*-{port}.sock"):
                     leftover.unlink()
-    raise AssertionError((folder / "log").read_text()[-2000:])
+    raise AssertionError((workdir / "log").read_text()[-2000:])
 
 
 def _wait_until_ready(server, process):
@@ -91,7 +91,7 @@ def _wait_until_ready(server, process):
         with socket.socket() as probe:
             if probe.connect_ex(("127.0.0.1", server.port)):
                 return False
-        return not server.rclone("copyto", server.folder / "s3.json", f"s3:{BUCKET}/ready", check=False).returncode
+        return not server.rclone("copyto", server.workdir / "s3.json", f"s3:{BUCKET}/ready", check=False).returncode
 
     wait_until(lambda: process.poll() is not None or is_ready(), "SeaweedFS", START_SECONDS)
     return process.poll() is None

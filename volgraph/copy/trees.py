@@ -38,7 +38,7 @@ BLOCK_BYTES = 512
 """The unit of `st_blocks`."""
 
 PLACED_BYTES_MIN = 1 << 20
-"""A pool is told the size of files from this size on. Smaller ones are cheap to move if their disk fills up."""
+"""Files of at least this size are announced to a pool. Smaller ones are cheap to move if their disk fills up."""
 
 
 def bytes_in(st: os.stat_result) -> int:

@@ -44,16 +44,16 @@ async def demo_offsite() -> int:
     """Run the demo in a temporary directory, which is removed afterwards. Return the exit status."""
     if find_spec("cryptography") is None:
         raise UsageError("demo --offsite needs the package cryptography", "run: pip install 'volgraph[cipher]'")
-    folder = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
+    workdir = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
     try:
-        return await Demo(folder).run()
+        return await Demo(workdir).run()
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(workdir, ignore_errors=True)
 
 
 class Demo:
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, workdir: Path) -> None:
+        self._workdir = workdir
         self._verdicts = Verdicts()
 
     async def run(self) -> int:
@@ -69,15 +69,15 @@ class Demo:
     async def _write(self) -> None:
         step(f"Copy {FILES} files into the mirror: the writer does not wait for the target")
         for name in ("a", "b", "far", "letters/drafts"):
-            (self._folder / name).mkdir(parents=True)
+            (self._workdir / name).mkdir(parents=True)
         for number in range(FILES):
-            letter = self._folder / f"letters/letter-{number}.txt"
+            letter = self._workdir / f"letters/letter-{number}.txt"
             letter.write_bytes(b"Dear reader, " + os.urandom(25_000).hex().encode())
             letter.chmod(0o600 if number % 2 else 0o644)
-        (self._folder / "letters/latest").symlink_to("letter-0.txt")
-        (self._folder / "key").touch(0o600)
-        (self._folder / "key").write_bytes(new_key_file())
-        (self._folder / "home.vol").write_text("".join(map(BRICK.format, ("a", "b", "far"))) + MIRROR + FOLLOW)
+        (self._workdir / "letters/latest").symlink_to("letter-0.txt")
+        (self._workdir / "key").touch(0o600)
+        (self._workdir / "key").write_bytes(new_key_file())
+        (self._workdir / "home.vol").write_text("".join(map(BRICK.format, ("a", "b", "far"))) + MIRROR + FOLLOW)
         for line in FOLLOW.splitlines():
             say(f"     {line}")
         await self._volgraph("cp", "-r", "letters", "home.vol:/")
@@ -89,32 +89,32 @@ class Demo:
         await self._volgraph("heal", "home.vol")
         await self._volgraph("status", "home.vol")
         await self._check_lag("the copy is in sync", in_sync=True)
-        stored = [path for path in (self._folder / "far").rglob("*") if path.is_file()]
+        stored = [path for path in (self._workdir / "far").rglob("*") if path.is_file()]
         leaks = [path.name for path in stored if "letter" in path.name or b"Dear reader" in path.read_bytes()]
         self._verdicts.check("the target shows no name and no text", leaks if stored else ["it is empty"])
 
     async def _lose_both_disks(self) -> None:
         step("Both disks are destroyed, and replaced with empty ones")
         for name in ("a", "b"):
-            shutil.rmtree(self._folder / name)
-            (self._folder / name).mkdir()
-        before = _tree(self._folder / "far/.volgraph")
+            shutil.rmtree(self._workdir / name)
+            (self._workdir / name).mkdir()
+        before = _tree(self._workdir / "far/.volgraph")
         await self._volgraph("heal", "home.vol", fails=True)
-        self._compare("the empty volume has changed nothing there", before, _tree(self._folder / "far/.volgraph"))
+        self._compare("the empty volume has changed nothing there", before, _tree(self._workdir / "far/.volgraph"))
 
     async def _restore(self) -> None:
         step("Restore everything, with only the spec and the key")
         await self._volgraph("restore", "home.vol")
         for name in ("a", "b"):
             claim = f"{name} has every file, mode, time, symlink and empty directory"
-            self._compare(claim, _tree(self._folder / "letters"), _tree(self._folder / name / "letters"))
+            self._compare(claim, _tree(self._workdir / "letters"), _tree(self._workdir / name / "letters"))
         await self._volgraph("heal", "home.vol", shown=False)
         await self._check_lag("the copy follows the new disks", in_sync=True)
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 
     async def _run(self, *words: str) -> tuple[int, str]:
-        ran = await anyio.run_process([sys.executable, "-m", "volgraph", *words], cwd=self._folder, check=False)
+        ran = await anyio.run_process([sys.executable, "-m", "volgraph", *words], cwd=self._workdir, check=False)
         return ran.returncode, (ran.stdout or ran.stderr).decode(errors="replace")
 
     async def _volgraph(self, *words: str, shown: bool = True, fails: bool = False) -> None:
