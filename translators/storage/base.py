@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import fnmatch
 import stat as mode_bits
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
 from typing import Any, ClassVar
 
@@ -39,7 +39,7 @@ from volgraph.graph.xdata import ATTRIBUTES_KEY, SUSPECT_KEY
 
 from .changelog import AFR_PREFIX
 from .drift import MirrorClients
-from .locks import LockTable
+from .locks import LockKeeper, LockStatus, LockTable
 
 DOMAIN_PREFIX = "glusterfs.inodelk-dom-prefix:"
 OPEN_COUNT_KEYS = frozenset(("glusterfs.open-fd-count", "glusterfs.open-active-fd-count"))
@@ -66,7 +66,7 @@ class Forgotten:
 
 
 @attrs.define(eq=False)
-class Leaf(Translator):
+class Leaf(Translator, LockKeeper):
     """A translator without children that implements every fop itself, including locks."""
 
     locks: LockTable = attrs.field(init=False, repr=False)
@@ -99,6 +99,12 @@ class Leaf(Translator):
     def disconnect(self, client: str) -> None:
         self.mirrors.disconnect(client)
         self.locks.disconnect(client)
+
+    def has_locks(self, client: str) -> bool:
+        return self.locks.has_locks(client)
+
+    async def lock_status(self, client: str, owners: Collection[bytes] | None) -> LockStatus:
+        return self.locks.status(client, owners)
 
     def _lk_on_fd(
         self, call: Call, fd: Fd, opened: bool, gfid: Gfid, command: LockCommand, flock: Flock

@@ -22,7 +22,9 @@ from __future__ import annotations
 
 import errno
 import math
-from collections.abc import Callable, Iterator, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterator, Sequence
+from enum import IntFlag
 from itertools import chain
 from typing import Any, TypeVar
 
@@ -43,6 +45,38 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.xdata import WITHDRAW_KEY
+
+# --- lock status, for session leases ----------------------------------------------------------------------------------
+
+WANTED_SECONDS = 3.0
+"""How long a lock counts as wanted after it has made a non-blocking request fail."""
+
+
+class LockStatus(IntFlag):
+    """What a client holds, and whether another client wants it. The values are sent over the wire."""
+
+    NONE = 0
+    HOLDS_FCNTL = 1
+    FCNTL_WANTED = 2
+    INTERNAL_WANTED = 4
+    WANTED = FCNTL_WANTED | INTERNAL_WANTED
+
+
+class LockKeeper(ABC):
+    """A leaf that knows the locks of its callers: a brick, or a client that forwards them to a server."""
+
+    @abstractmethod
+    def has_locks(self, client: str) -> bool:
+        """Return whether a client may hold or await a lock."""
+
+    @abstractmethod
+    async def lock_status(self, client: str, owners: Collection[bytes] | None) -> LockStatus:
+        """Return the status of a client's locks.
+
+        A client that is part of a server acts for several clients of its own. `owners` selects the lock owners of one
+        of them, and all other owners then count as other clients.
+        """
+
 
 # --- lock queues ------------------------------------------------------------------------------------------------------
 # The held and waiting locks of one object, and their conflict rules. `LockTable` deals with calls and errors.
@@ -72,6 +106,8 @@ class Lock:
     """The value for `answer` once the lock is granted."""
     notified_at: float = -math.inf
     """The time of the last contention notice to its holder."""
+    refusal: tuple[float, Lock] | None = None
+    """The last non-blocking request that failed because of this lock, with its time."""
 
     @property
     def type(self) -> LockType:
@@ -396,6 +432,7 @@ class LockTable:
             self._settle(queue)
             return ReadyReply(Locked(flock))
         if command == SET:
+            self._note_refusal(queue, lock)
             raise fail(errno.EAGAIN, gfid)
         if self._would_deadlock(queue, lock):
             raise fail(errno.EDEADLK, gfid)
@@ -408,6 +445,7 @@ class LockTable:
     def lock_if_free(self, gfid: Gfid, lock: Lock) -> None:
         """Take an inodelk on an object that has none in any domain. Raises EAGAIN if it has one, or ENOLCK."""
         if gfid in self._inodes:
+            self._note_refusal(self._inodes[gfid], lock)
             raise fail(errno.EAGAIN, gfid)
         self._check_limits(lock)
         queue = self._inodes[gfid] = Queue(self._inodes, gfid, self._tally)
@@ -505,6 +543,27 @@ class LockTable:
             pairs += [(a, b) for at, a in enumerate(queue.held) for b in queue.held[at + 1 :] if a.excludes(b)]
         return pairs
 
+    def has_locks(self, client: str) -> bool:
+        """Return whether a client holds or awaits a lock."""
+        return client in self._tally.by_client
+
+    def status(self, client: str, owners: Collection[bytes] | None = None) -> LockStatus:
+        """Implement `LockKeeper.lock_status`."""
+
+        def is_own(lock: Lock) -> bool:
+            return lock.client == client and (owners is None or lock.owner in owners)
+
+        status, recently = LockStatus.NONE, self._now() - WANTED_SECONDS
+        for queue in self._queues():
+            is_fcntl = queue.home is self._files
+            for lock in filter(is_own, queue.held):
+                if is_fcntl:
+                    status |= LockStatus.HOLDS_FCNTL
+                refused = [lock.refusal[1]] if lock.refusal is not None and lock.refusal[0] >= recently else []
+                if any(not is_own(other) and lock.excludes(other) for other in chain(refused, queue.waiting)):
+                    status |= LockStatus.FCNTL_WANTED if is_fcntl else LockStatus.INTERNAL_WANTED
+        return status
+
     def of_clients(self) -> dict[str, int]:
         """Return the number of held and waiting locks of each client."""
         return dict(self._tally.by_client)
@@ -536,6 +595,7 @@ class LockTable:
                 self._notify_new_holders(queue, [lock])
             return ReadyReply(Acknowledged())
         if not wait:
+            self._note_refusal(queue, lock)
             self._tell(queue, queue.blocking_holders(lock))
             raise fail(errno.EAGAIN, gfid)
         answer: ReplyFuture[Acknowledged] = ReplyFuture()
@@ -615,6 +675,10 @@ class LockTable:
 
     def _queues(self) -> Iterator[Queue]:
         return chain(self._inodes.values(), self._entries.values(), self._files.values())
+
+    def _note_refusal(self, queue: Queue, request: Lock) -> None:
+        for holder in queue.blocking_holders(request):
+            holder.refusal = self._now(), request
 
     def _check_limits(self, lock: Lock) -> None:
         """Raise ENOLCK if the table or the lock's client has reached its limit."""

@@ -7,7 +7,7 @@ import logging
 import math
 import os
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
 import anyio
@@ -67,10 +67,11 @@ from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of
 from volgraph.graph.status.text import advice
 from volgraph.graph.translator import exporting_server
 from volgraph.graph.xdata import MISSED_KEY, WAY_KEY
+from volgraph.translators.storage.locks import LockKeeper, LockStatus
 
 from ..auth import CA_LIST, CLEARTEXT_PASSWORD, OWN_CERT, PRIVATE_KEY, UNUSED, is_local, missing_files, tls_context
 from ..gluster_compat import split_xattrop
-from ..wire import handshake
+from ..wire import handshake, rpc
 from ..wire.extensions import PLACES_MAX, encode_path_hint
 from ..wire.fields import DOTS
 from ..wire.procedures import ANONYMOUS, BY_FOP, Procedure
@@ -107,6 +108,8 @@ A cluster's access rules can change at run time, so for its bricks the delay sta
 """
 ATTACH_SECONDS_MAX = 20.0
 """Maximum timeout for connecting and, separately, for attaching."""
+LEASE_SECONDS = 10.0
+"""The lease of a client that has no `ping-timeout`."""
 ENTRY_BYTES_MAX = 4096
 """A buffer size that fits any single directory entry."""
 AGAIN_SECONDS = 0.2
@@ -124,7 +127,7 @@ OF_CLUSTER = re.compile(r"([A-Za-z0-9_-]+)-client-[0-9]+")
 
 
 @attrs.define(eq=False, repr=False)
-class Client(Translator, Remote, Diagnosable):
+class Client(Translator, Remote, Diagnosable, LockKeeper):
     """A volume that another process serves over the GlusterFS 4.x protocol.
 
         volume far
@@ -140,6 +143,9 @@ class Client(Translator, Remote, Diagnosable):
     When the connection ends, all calls in flight fail with ENOTCONN, and the node is down until it has reconnected. The
     server releases the client's locks, so a file through which an fcntl lock was held fails with EBADFD until it is
     closed (see `strict-locks`).
+
+    `ping-timeout` is also the client's lease (10 s if it is 0). If the client is silent for longer, because it is
+    suspended or its event loop is blocked, a server disconnects it as soon as another client wants one of its locks.
 
     `remote-host` may list several servers that export the same volume, such as `east1,east2:24008`. The client uses one
     at a time, and fails over to the next when the connection ends or the volume is down there. A failover is a
@@ -433,8 +439,12 @@ class Client(Translator, Remote, Diagnosable):
         )
 
     def _new_calls(self) -> Calls:
-        self._tried = Calls(self, monotonic_here(self.seams.clock), self.ping_timeout, self.frame_timeout)
+        self._tried = Calls(self, monotonic_here(self.seams.clock), self.ping_timeout, self.frame_timeout, self._lease)
         return self._tried
+
+    @property
+    def _lease(self) -> float:
+        return self.ping_timeout or LEASE_SECONDS
 
     def _attach_options(self) -> dict[str, str]:
         """Return the options for the attach request.
@@ -447,9 +457,10 @@ class Client(Translator, Remote, Diagnosable):
             f"-PC_NAME:{self.name}-RECON_NO:-{self._attempts:05}",
             "client-version": "volgraph",
             handshake.LATER_CLIENT_KEY: "1",
+            handshake.LEASE_KEY: str(math.ceil(self._lease)),
         }
         if self.ping_timeout and exporting_server(self) is not None:
-            options[handshake.LEASE_KEY] = str(math.ceil(self.ping_timeout))
+            options[handshake.INNER_LEASE_KEY] = options[handshake.LEASE_KEY]
         if self.username is not None:
             options["username"] = self.username
             options["password"] = self.password or ""
@@ -772,6 +783,22 @@ class Client(Translator, Remote, Diagnosable):
     def _unlock(self, procedure: Procedure, call: Call, args: Sequence[Any]) -> None:
         if self._attached is not None and not self._attached.ended.settled:
             self._attached.fop(procedure, call, wire_owner(call), args, anonymous)
+
+    def has_locks(self, client: str) -> bool:
+        return self._forwarded.has_locks(client)
+
+    async def lock_status(self, client: str, owners: Collection[bytes] | None) -> LockStatus:
+        """Ask the server, which also knows the requests that did not pass through this node."""
+        calls, wire_owners = self._attached, self._forwarded.wire_owners(client, owners)
+        if calls is None or not calls.limits.known or not wire_owners:
+            return LockStatus.NONE
+        procedure = (rpc.HANDSHAKE_PROGRAM, rpc.HANDSHAKE_VERSION, handshake.LOCK_STATUS)
+        request = handshake.lock_status_request(wire_owners)
+        try:
+            return LockStatus(await calls.ask(*procedure, request, handshake.read_lock_status_reply))
+        except OSError as error:  # the connection has ended, or the server runs an earlier release
+            log.debug("%s: no lock status: %s", self.name, error)
+            return LockStatus.NONE
 
     def disconnect(self, client: str) -> None:
         self._forwarded.client_gone(client, self._unlock)

@@ -102,10 +102,12 @@ class Calls:
 
     While calls are in flight, the server is considered dead after `ping_timeout` seconds without a byte from it. It is
     pinged after half that time. `frame_timeout` limits the duration of one call, in seconds. For both, 0 means no
-    limit.
+    limit. `lease` is how long the server lets this client be silent, or 0 if it has no lease.
     """
 
-    def __init__(self, owner: Owner, now: Callable[[], float], ping_timeout: float, frame_timeout: float) -> None:
+    def __init__(
+        self, owner: Owner, now: Callable[[], float], ping_timeout: float, frame_timeout: float, lease: float = 0
+    ) -> None:
         self.ended: ReplyFuture[str] = ReplyFuture()
         self.connection: Connection | None = None
         self.limits = Limits()
@@ -125,6 +127,12 @@ class Calls:
         self._xid = 0
         self._heard_at = now()
         self._pinged_at = -FOREVER
+        self._lease = lease or FOREVER
+        self._sent_at = now()
+        self._stalled_after = FOREVER
+        """If `watch` has not run again by this time, the process was suspended or its event loop was blocked."""
+        self._excused_at = -FOREVER
+        """When the server's silence was last discounted because of such a stall."""
         self.error: OSError | None = None
         """The transport's error, if one has ended the connection."""
         self.ping_timed_out = False
@@ -142,6 +150,9 @@ class Calls:
                 self._take_record(record)
         except ProtocolError as error:
             self.end(f"protocol error from the server: {error}")
+        # On a slow link, the server's probe is stuck behind the replies that are still arriving.
+        if self._calls and self._heard_at > self._sent_at + self._lease / 2 and self.limits.known:
+            self.ping()
 
     def drained(self) -> None:
         """Do nothing: the client limits the calls in flight and ignores the socket's buffer space."""
@@ -342,6 +353,7 @@ class Calls:
         while xid in self._calls or xid in self._late:
             xid = self._xid = self._xid % 0xFFFFFFFF + 1
         self._calls[xid] = pending
+        self._sent_at = pending.sent_at
         return xid
 
     # --- closing ------------------------------------------------------------------------------------------------------
@@ -364,8 +376,13 @@ class Calls:
     async def watch(self) -> None:
         """Enforce the timeouts until the connection ends, using one timer that is set to the earliest deadline."""
         while not self.ended.settled:
-            with anyio.move_on_after(self._seconds_to_next_check()):
+            seconds = self._seconds_to_next_check()
+            self._stalled_after = self._now() + (seconds or 0) + self._lease / 4
+            with anyio.move_on_after(seconds):
                 await self.ended
+            # The server could not be heard during a stall. Excuse each silence only once, to still detect a dead one.
+            if self._now() > self._stalled_after and self._silent_since() != self._excused_at:
+                self._heard_at = self._excused_at = self._now()
             self._check_time_limits()
 
     @property

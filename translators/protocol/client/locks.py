@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Any
@@ -99,6 +99,14 @@ class ForwardedLocks:
         if waiting.pop(pending, None) is not None and not waiting:
             del self._waiting[client]
 
+    def has_locks(self, client: str) -> bool:
+        return client in self._by_client
+
+    def wire_owners(self, client: str, owners: Collection[bytes] | None) -> set[bytes]:
+        """Return the owners under which the server knows the locks of a served client, or of some of its `owners`."""
+        calls = (lock.call for lock in self._by_client.get(client, {}).values())
+        return {wire_owner(call) for call in calls if owners is None or call.lk_owner in owners}
+
     def holders(self, gfid: Gfid, domain: str, name: bytes | None) -> list[str]:
         """Return the served clients that hold or await an object's inodelk (`name` is None) or entrylk."""
         kind = "inodelk" if name is None else "entrylk"
@@ -176,9 +184,8 @@ def _digest(client: str, owner: bytes) -> bytes:
 
 
 # --- warnings about long lock waits -----------------------------------------------------------------------------------
-# A suspended client keeps its connection, and therefore its locks, because its kernel keeps the connection alive. The
-# server must not revoke the locks, since the client may resume its change at any time. The protocol does not reveal who
-# holds a lock.
+# A suspended client keeps its locks until its lease runs out, or indefinitely if it or its server is GlusterFS or an
+# earlier release. The protocol does not reveal who holds a lock.
 #
 # Application (fcntl) locks are not watched, because an application may hold them for as long as it likes.
 

@@ -34,7 +34,7 @@ from volgraph.graph.xdata import CHECKED_CREATE_KEY
 
 from ..client.fds import REOPENING
 from ..gluster_compat import HEALER_FOPS, AnnouncedNames, NestedKeyMap, nested_names
-from ..wire import codecs, rpc
+from ..wire import codecs, handshake, rpc
 from ..wire.extensions import CHAIN, GLANCES
 from ..wire.fields import DOTS
 from ..wire.procedures import PROCEDURES, RESULT, Procedure
@@ -52,6 +52,7 @@ from .extensions import (
     supports_resolve,
 )
 from .fds import ServedFds
+from .lease import Lease, lock_status
 
 log = logging.getLogger("volgraph.server")
 
@@ -85,6 +86,7 @@ class Dispatcher:
     reply_bytes_max: int
     resume: Callable[[], None]
     process: Peer | None = None
+    lease: Lease | None = None
     notifier: ChangeNotifier | None = field(init=False, default=None)
     client_gone: bool = field(init=False, default=False)
     outstanding: int = field(init=False, default=0)
@@ -108,13 +110,27 @@ class Dispatcher:
         self.supports_resolve = self.names is None and supports_resolve(self.volume)
 
     def end(self) -> None:
-        """Release the locks and fds of a disconnected client. In-flight calls finish, but their replies are dropped."""
+        """Clean up after a disconnected client. In-flight calls finish, but their replies are dropped."""
         self.client_gone = True
         attached[self.volume].pop(self.client, None)
         if self.notifier is not None:
             self.notifier.end()
-        self.volume.disconnect(self.client)
-        self.fds.release_all()
+        self._release_if_gone()
+
+    def _release_if_gone(self) -> None:
+        """Release a disconnected client's locks and fds once none of the calls that they protect is running."""
+        if self.client_gone and not self.outstanding:
+            self.volume.disconnect(self.client)
+            self.fds.release_all()
+
+    async def report_lock_status(self, xid: int, owners: set[bytes]) -> None:
+        self.outstanding += 1
+        try:
+            self._reply(xid, handshake.lock_status_reply(await lock_status(self.volume, self.client, owners)))
+        finally:
+            self.outstanding -= 1
+        self._release_if_gone()
+        self.resume()
 
     def take(self, header: CallHeader, reader: Reader) -> None:
         """Execute one call. If the volume replies synchronously, send the reply immediately, without a task."""
@@ -174,6 +190,8 @@ class Dispatcher:
             raise fail(errno.ENOLCK)
         if procedure.fop in INTERNAL_LOCKS or (call.pid < 0 and procedure.fop == "lookup"):
             self.serves_cluster = True
+        if procedure.locks and self.lease is not None:
+            self.lease.watch()
         if self.names is not None:
             self.names.rename_request(call, args, procedure.locks)
         if procedure.asks_for_bytes:
@@ -226,11 +244,13 @@ class Dispatcher:
             self.locks_waiting -= blocks
             self.outstanding -= not blocks
             self.bytes_held -= size
-            if self.client_gone and procedure.locks:  # the lock was granted after `end` released the others
-                self.volume.disconnect(self.client)
+            if procedure.locks and self.lease is not None:
+                self.lease.watch()
             answered(future)
             for fd in fds_in_use:
                 self.fds.end_use(fd)
+            if not (blocks and future.error):  # a lock may be granted after the others were released
+                self._release_if_gone()
             self.resume()
 
         future.when_settled(settled)

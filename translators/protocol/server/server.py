@@ -110,8 +110,9 @@ class Server(Translator, Listening, Frontend):
     A served mirror can be a replica of a client's own mirror, whatever their names are: the server keeps their
     changelogs and locks separate (`trusted.afr.above.*`).
 
-    A client that is itself part of a server is disconnected if it is silent for its own `ping-timeout` while a lock
-    request is waiting. This releases the locks of a frozen inner server, so that its standby can take over.
+    A volgraph client that has been silent for its own `ping-timeout` is disconnected as soon as another client wants
+    one of its locks. If it holds an fcntl lock, it may be silent for `lock-grace`. A disconnected client's locks are
+    released when its calls in flight have finished.
 
     Before it stops, a server completes all calls in flight, except requests for locks that other clients hold.
 
@@ -158,6 +159,11 @@ class Server(Translator, Listening, Frontend):
     )
     record_size_max: int = option(
         kinds.size(64 * 1024, 1 << 30), default=RECORD_BYTES_MAX, help="the maximum size of a message from a client"
+    )
+    lock_grace: float = option(
+        kinds.duration(0, 86400),
+        default=90.0,
+        help="how long a silent client that holds an fcntl lock keeps the locks that others want; 0: no limit",
     )
     volume_filename: str | None = option(
         kinds.path,
@@ -441,13 +447,17 @@ class Server(Translator, Listening, Frontend):
         self._closing.pop(session).resolve(None)
 
     async def _check_sessions(self) -> None:
+        clock = self.seams.clock
         while True:
-            await self.seams.clock.sleep(CHECK_SECONDS)
+            due = clock.monotonic() + CHECK_SECONDS
+            await clock.sleep(CHECK_SECONDS)
+            late = max(0.0, clock.monotonic() - due)
             contended = any(each.serving is not None and each.serving.locks_waiting for each in self._sessions)
             for session in list(self._sessions):
+                session.extend_time_limits(late)
                 session.check_time_limits()
                 if contended:
-                    session.check_lease(CHECK_SECONDS)
+                    session.check_old_lease(CHECK_SECONDS)
 
     def admitted(self, connection: Connection, options: Mapping[str, bytes]) -> Translator:
         """Return the volume that a client asks to attach to.

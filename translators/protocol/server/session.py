@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Protocol
@@ -38,6 +39,7 @@ from ..wire.xdr import WORD, Reader, Records
 from .dispatch import OUTSTANDING_MAX, Dispatcher
 from .extensions import ChangeNotifier, heals_on_request
 from .fds import FDS_MAX
+from .lease import Lease
 
 log = logging.getLogger("volgraph.server")
 
@@ -72,6 +74,7 @@ class Owner(Protocol):
     name: str
     process_uuid: str
     record_size_max: int
+    lock_grace: float
 
     @property
     def reply_bytes_max(self) -> int: ...
@@ -112,8 +115,9 @@ class Session:
         self._began_at = self._now()
         self._partial_since: float | None = None
         """When the currently incomplete record began to arrive."""
-        self._lease_seconds = handshake.NO_LIMIT
-        """How long the client may ignore probes before it is disconnected."""
+        self._lease: Lease | None = None
+        self._old_lease_seconds = handshake.NO_LIMIT
+        """The lease of an inner server that runs an earlier release."""
         self._probed_seconds = 0.0
         self._options: Mapping[str, bytes] = {}
         """The options with which the client attached."""
@@ -126,6 +130,9 @@ class Session:
         if self.ended or self._stopping:
             return
         self._probed_seconds = 0.0
+        if self._lease is not None:
+            self._lease.renew()
+        queued = len(self._waiting)
         try:
             self._waiting += self._records.feed(data)
         except ProtocolError as error:
@@ -133,7 +140,7 @@ class Session:
             return
         if not self._records.partial:
             self._partial_since = None
-        elif self._partial_since is None:
+        elif self._partial_since is None or len(self._waiting) > queued:
             self._partial_since = self._now()
         self._resume()
 
@@ -245,6 +252,9 @@ class Session:
             case (rpc.HANDSHAKE_PROGRAM, handshake.SUBSCRIBE_CHANGES) if self.serving is not None:
                 self._subscribe_client(self.serving)
                 self._reply(header.xid, handshake.PONG)
+            case (rpc.HANDSHAKE_PROGRAM, handshake.LOCK_STATUS) if self.serving is not None:
+                owners = handshake.read_lock_status_request(reader)
+                self._server.tasks.start(self.serving.report_lock_status(header.xid, owners))
             case (_, 0):
                 self._reply(header.xid, RESULT.pack(0, 0) + codecs.NULL_DICT)
             case _:
@@ -273,16 +283,18 @@ class Session:
             log.warning("%s: %s %s", self._server.name, self.connection.peer, old)
         if _is_below_a_mirror(volume):
             self.client = f"{OUT_OF_BAND}/{self.client}"
+        front = self._server.front_of(volume)
+        self._grant_lease(front, options)
         self.serving = Dispatcher(
-            self._server.front_of(volume),
+            front,
             self.client,
             self._server.tasks,
             self.connection.send,
             self._server.reply_bytes_max,
             self._resume,
             self.connection.process,
+            self._lease,
         )
-        self._lease_seconds = handshake.lease_from_options(options)
         self._records.limit = self._server.record_size_max
         self._reported_state = _state_of(volume)
         features = features_of(volume)
@@ -384,6 +396,43 @@ class Session:
         else:
             self.serving.inspect_volume()
 
+    # --- the lease ----------------------------------------------------------------------------------------------------
+
+    def _grant_lease(self, volume: Translator, options: Mapping[str, bytes]) -> None:
+        server, seconds = self._server, handshake.lease_from_options(options, handshake.LEASE_KEY)
+        if seconds == handshake.NO_LIMIT:
+            self._old_lease_seconds = handshake.lease_from_options(options, handshake.INNER_LEASE_KEY)
+        else:
+            of_server = handshake.INNER_LEASE_KEY in options
+            self._lease = Lease(self, volume, seconds, of_server, server.seams.clock, server.tasks)
+
+    @property
+    def lock_grace(self) -> float:
+        return self._server.lock_grace or math.inf
+
+    @property
+    def is_throttled(self) -> bool:
+        """Whether the server is not listening to the client, for another reason than the client's unread replies."""
+        return self._stopping or not (self._reading or self.connection.unsent)
+
+    def probe(self) -> None:
+        self._call_back(handshake.PROBE, b"")
+
+    def expire(self, silent_seconds: float) -> None:
+        reason = f"silent for {silent_seconds:g} s while another client wants a lock"
+        log.warning("%s: disconnecting %s: %s", self._server.name, self.connection.peer, reason)
+        self.end(reason)
+
+    def check_old_lease(self, interval: float) -> None:
+        """Run the lease of an earlier release. Called every `interval` seconds while any lock is waited for."""
+        if self._old_lease_seconds == handshake.NO_LIMIT or not self._reading or self.ended:
+            return
+        if self._probed_seconds >= self._old_lease_seconds:
+            self.expire(self._probed_seconds)
+        else:
+            self._probed_seconds += interval
+            self.probe()
+
     # --- timeouts and shutdown ----------------------------------------------------------------------------------------
 
     def check_time_limits(self) -> None:
@@ -394,21 +443,11 @@ class Session:
         elif self._reading and self._partial_since is not None and now > self._partial_since + RECORD_SECONDS:
             self.end(f"did not send a record within {RECORD_SECONDS:g} s")
 
-    def check_lease(self, interval: float) -> None:
-        """Probe a client that has a lease, and disconnect it once it has ignored the probes for that long.
-
-        Called every `interval` seconds while a lock is waited for. Intervals are counted rather than timed, so that a
-        server that was frozen itself does not blame its clients.
-        """
-        if self._lease_seconds == handshake.NO_LIMIT or not self._reading or self.ended:
-            return
-        if self._probed_seconds >= self._lease_seconds:
-            reason = f"silent for {self._probed_seconds:g} s while a lock request is waiting"
-            log.warning("%s: disconnecting %s: %s", self._server.name, self.connection.peer, reason)
-            self.end(reason)
-        else:
-            self._probed_seconds += interval
-            self._call_back(handshake.PROBE, b"")
+    def extend_time_limits(self, seconds: float) -> None:
+        """Discount time during which the server itself did not run."""
+        self._began_at += seconds
+        if self._partial_since is not None:
+            self._partial_since += seconds
 
     def stop(self) -> None:
         """End the session once all its calls are answered, so that the client knows the outcome of each.

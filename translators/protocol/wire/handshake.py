@@ -6,7 +6,7 @@ Each message has one function that encodes it and one that decodes it. Most repl
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from struct import Struct
 from uuid import UUID
 
@@ -36,6 +36,8 @@ SETVOLUME, GETSPEC, HANDSHAKE_PING, SET_LK_VERSION = 1, 2, 3, 4
 """Procedures of the handshake program."""
 SUBSCRIBE_CHANGES = 1024
 """A volgraph extension to the handshake program: subscribe to the changes that other clients make."""
+LOCK_STATUS = 1025
+"""Another extension: ask whether other clients want the locks of some of this connection's lock owners."""
 PORT_BY_BRICK = 1
 """Procedure of the port map."""
 LIST_VOLUMES = 33
@@ -45,7 +47,7 @@ SPEC_CHANGED, CACHE_INVALIDATION, CHILD_UP, CHILD_DOWN, INODELK_CONTENTION, ENTR
 OBJECTS_CHANGED = 1024
 """A callback that only subscribers get. It is a volgraph extension, because GlusterFS's reports no entry names."""
 PROBE = 1025
-"""A callback that the client answers with a ping. Only clients that have sent `LEASE_KEY` get it."""
+"""A callback that the client answers with a ping. Only clients that have a lease get it."""
 
 RESULT = Struct(">ii")
 """op_ret and op_errno."""
@@ -53,6 +55,8 @@ GLUSTERFS_ID = 0xCAED
 SPEC_BYTES_MAX = 1 << 20
 HANDSHAKE_BYTES_MAX = 1 << 16
 PROGRAMS_MAX = 256
+OWNERS_MAX = 65536
+OWNER_BYTES_MAX = 1024
 
 NO_LIMIT = sys.maxsize
 DIGITS_MAX = 19
@@ -65,8 +69,10 @@ FLUSH_KEY, REFUSES_KEY = "volgraph-flush-only-unlocks", "volgraph-refuses-others
 FREE_KEY, HEALS_KEY = "volgraph-free-paths", "volgraph-heals"
 LATER_CLIENT_KEY = "volgraph-knows-copies"
 """Sent by clients that distinguish good replicas from replaced or incomplete ones. First-release clients do not."""
-LEASE_KEY = "volgraph-lease"
-"""Sent by the clients of an inner server: the number of seconds after which an unanswered `PROBE` may disconnect."""
+LEASE_KEY = "volgraph-lock-lease"
+"""The number of seconds for which the client may ignore a `PROBE` and keep the locks that other clients want."""
+INNER_LEASE_KEY = "volgraph-lease"
+"""Sent only by the clients of an inner server. Earlier releases know only this lease, which any lock wait enforces."""
 
 PONG = RESULT.pack(0, 0) + WORD.pack(0)
 
@@ -116,6 +122,32 @@ def read_dump_reply(reader: Reader) -> list[Program]:
     return programs
 
 
+# --- LOCK_STATUS: are these owners' locks wanted? ---------------------------------------------------------------------
+
+
+def lock_status_request(owners: Collection[bytes]) -> bytes:
+    return WORD.pack(len(owners)) + b"".join(map(opaque, sorted(owners)))
+
+
+def read_lock_status_request(reader: Reader) -> set[bytes]:
+    count = reader.word()
+    if count > OWNERS_MAX:
+        raise ProtocolError(f"{count} lock owners")
+    owners = {bytes(reader.opaque(OWNER_BYTES_MAX)) for _ in range(count)}
+    reader.done()
+    return owners
+
+
+def lock_status_reply(status: int) -> bytes:
+    return WORD.pack(status)
+
+
+def read_lock_status_reply(reader: Reader) -> int:
+    status = reader.word()
+    reader.done()
+    return status
+
+
 # --- SETVOLUME: attach to a volume ------------------------------------------------------------------------------------
 
 
@@ -154,9 +186,9 @@ def state_from_options(answered: Mapping[str, bytes]) -> State:
     return State.UNKNOWN if codecs.old_text(answered, COMING_UP_KEY) == "1" else State.DOWN
 
 
-def lease_from_options(options: Mapping[str, bytes]) -> int:
+def lease_from_options(options: Mapping[str, bytes], key: str) -> int:
     """Return the client's lease in seconds, or NO_LIMIT if it asked for none."""
-    return _number(codecs.old_text(options, LEASE_KEY)) or NO_LIMIT
+    return _number(codecs.old_text(options, key)) or NO_LIMIT
 
 
 @frozen
