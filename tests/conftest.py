@@ -1,6 +1,7 @@
 """Settings and fixtures for all tiers. CONTRIBUTING.md describes the tiers."""
 
 import gc
+import inspect
 import logging
 import os
 import signal
@@ -42,12 +43,35 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
-@pytest.fixture(scope="module", params=["asyncio", "trio"])
+_HAS_VIRTUAL_CLOCK = pytest.StashKey[bool]()
+
+
+@pytest.fixture(params=["asyncio", "trio"])
 def anyio_backend(request: pytest.FixtureRequest) -> str | tuple[str, dict[str, Any]]:
-    """The event loop of async tests. It has a controlled clock if their module is marked `virtual_time`."""
+    """The event loop of an async test. It has a controlled clock if the test or its module is marked `virtual_time`."""
     if mark := request.node.get_closest_marker("virtual_time"):
+        request.node.stash[_HAS_VIRTUAL_CLOCK] = True
         return request.param, backend_options(request.param, **mark.kwargs)
     return request.param
+
+
+def _chooses_its_loops(item: pytest.Item) -> bool:
+    return any("anyio_backend" in mark.args[0] for mark in item.iter_markers("parametrize"))
+
+
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """Fail a test whose `virtual_time` mark has no effect.
+
+    A module's mark does not apply to its sync tests, or to those that parametrize `anyio_backend` themselves.
+    """
+    if not item.get_closest_marker("virtual_time"):
+        return
+    is_async = inspect.iscoroutinefunction(item.obj)
+    if is_async and _HAS_VIRTUAL_CLOCK in item.stash:
+        return
+    has_own_mark = any(mark.name == "virtual_time" for mark in item.own_markers)
+    if has_own_mark or (is_async and not _chooses_its_loops(item)):
+        pytest.fail("virtual_time needs an async test that does not override anyio_backend", pytrace=False)
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` deselects
@@ -58,8 +82,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """
     for item in items:
         on_trio = hasattr(item, "callspec") and item.callspec.params.get("anyio_backend") == "trio"
-        has_chosen = any("anyio_backend" in mark.args[0] for mark in item.iter_markers("parametrize"))
-        if on_trio and not has_chosen and not item.get_closest_marker("both_loops"):
+        if on_trio and not _chooses_its_loops(item) and not item.get_closest_marker("both_loops"):
             item.add_marker(pytest.mark.soak)
 
 

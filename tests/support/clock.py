@@ -1,4 +1,4 @@
-"""Event loops with a clock that tests control, for modules marked `virtual_time`.
+"""Event loops with a clock that tests control, for tests and modules marked `virtual_time`.
 
 With `autojump` (the default), time does not follow the wall clock: it jumps to the next timer whenever all tasks wait.
 A sleep then costs nothing, and a timeout cannot expire because the machine is busy. This suits only tests that use no
