@@ -22,6 +22,9 @@ TEST_EXTRAS := bucket,cipher,cli,fast,fsspec,test,programs
 EXTRAS := $(TEST_EXTRAS),dev
 # In pins.txt, this line precedes the packages that only the `docs` extra needs.
 DOCS_PINS := \# only for make docs
+UNIT_TESTS := tests/unit
+# What `make matrix` and `make oldest` run: the unit tier, and the slower tests of single components.
+VERSION_TESTS := $(UNIT_TESTS) $(addprefix tests/properties/,conformance testing volspec/test_spec_size_limits.py)
 FSSPEC_TESTS := tests/integration/fsspec
 
 .PHONY: demo test test-unit test-rest check format docs reference bench interop soak matrix oldest newest pins
@@ -30,10 +33,10 @@ demo: $(READY)
 	@$(BIN)/volgraph demo $(ARGS)
 
 test: $(READY)
-	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/smoke tests/unit $(ARGS)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/smoke $(UNIT_TESTS) $(ARGS)
 
 test-unit: $(READY)
-	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/unit $(ARGS)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) $(UNIT_TESTS) $(ARGS)
 
 test-rest: $(READY)
 	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/integration tests/properties $(ARGS)
@@ -66,7 +69,7 @@ interop: $(READY)
 soak: $(READY)
 	@HYPOTHESIS_PROFILE=soak $(PYTEST) -m '' -o faulthandler_timeout=3600 --ignore tests/interop $(ARGS)
 
-# The unit tests on each of PYTHONS, each in its own environment. A name stands for the first program of that name on
+# VERSION_TESTS on each of PYTHONS, each in its own environment. A name stands for the first program of that name on
 # the PATH that runs, because a pyenv shim may exist and fail.
 matrix:
 	@status=0; ran=; summary=; \
@@ -77,14 +80,15 @@ matrix:
 	    version=$$("$$python" -V | cut -d ' ' -f 2); ran=yes; result=passed; \
 	    venv=.venv-$$version-$$(echo "$$python" | cksum | cut -d ' ' -f 1); \
 	    echo "== Python $$version ($$python)"; \
-	    $(MAKE) --no-print-directory test-unit PYTHON="$$python" VENV="$$venv" || { result=FAILED; status=1; }; \
+	    $(MAKE) --no-print-directory test-unit PYTHON="$$python" VENV="$$venv" UNIT_TESTS="$(VERSION_TESTS)" || \
+	        { result=FAILED; status=1; }; \
 	    summary="$$summary$$result: Python $$version ($$python)\n"; \
 	done; \
 	printf %b "$$summary"; \
 	[ -n "$$ran" ] || { echo 'no interpreter found; name some with: make matrix PYTHONS="/path/a /path/b"' >&2; exit 1; }; \
 	exit $$status
 
-# The unit and fsspec tests with the lowest version that pyproject.toml allows of each direct dependency.
+# VERSION_TESTS and the fsspec tests with the lowest version that pyproject.toml allows of each direct dependency.
 oldest: BIN := $(OLDEST)/bin
 oldest:
 	@$(check_python)
@@ -94,7 +98,7 @@ oldest:
 	@$(PYTHON) -c "$$LOWEST_VERSIONS" >$(OLDEST)/pins.txt
 	@$(OLDEST)/bin/$(PIP) install -qq -r $(OLDEST)/pins.txt
 	@$(OLDEST)/bin/$(PIP) install -qq --no-index --no-build-isolation -e '.[$(TEST_EXTRAS)]'
-	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/unit $(FSSPEC_TESTS) $(ARGS)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) $(VERSION_TESTS) $(FSSPEC_TESTS) $(ARGS)
 
 # The tests with the newest releases that pyproject.toml allows. `<` is a pinned version, `>` the newest one.
 newest:

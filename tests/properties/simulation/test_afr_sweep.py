@@ -1,6 +1,6 @@
 """Fault sweeps of cluster/afr, and the planted bugs that the proofs must find.
 
-Every single fault of every change on two replicas is in the smoke tier. A `faults_max` of None means every schedule.
+The smoke tier sweeps single faults of `EACH_KIND` on two replicas. A `faults_max` of None means every schedule.
 """
 
 import errno
@@ -82,6 +82,11 @@ def nested(
 
 
 # --- flat mirrors ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("operation", [change for change in CHANGES if change not in EACH_KIND], ids=name_of)
+def test_two_replicas_tolerate_every_single_fault(operation):
+    nothing_broken(sweep(mirror, operation, 2, faults_max=1))
 
 
 @sweeps(

@@ -5,19 +5,16 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from tests.support.clock import virtual_asyncio
 from tests.support.fuse.fake_kernel import FakeKernel, Refused, one_of_several
 from volgraph.fuse import abi
 from volgraph.fuse.abi import Request
 from volgraph.graph import Graph
 from volgraph.translators import Afr, Memory
 
+pytestmark = virtual_asyncio  # a mount needs asyncio
+
 NAMES = ["q.db-shm", "lock.mdb"]
-
-
-@pytest.fixture(scope="module")
-def anyio_backend() -> str:
-    """A mount needs asyncio."""
-    return "asyncio"
 
 
 @pytest.fixture

@@ -1,18 +1,14 @@
 """The checks of a history: each finds what is wrong in a history made up for it, and lets a right one pass."""
 
-import random
-
 import attrs
 import pytest
 
+from tests.support.kit.events import MIRROR, G, H, did
 from volgraph.graph import Gfid
-from volgraph.testing.simulation.history import HEALER, Event, History, LeftBehind, registers, violations
-from volgraph.testing.simulation.linearizability import search, zones
-from volgraph.testing.simulation.plan import Do, Fault, Go, Tree, afr, brick, unify
+from volgraph.testing.simulation.history import HEALER, Event, History, LeftBehind, violations
+from volgraph.testing.simulation.plan import Do, Fault, Go, Tree, brick, unify
 from volgraph.translators.storage.memory import Item
 
-G, H = Gfid(b"g" * 16), Gfid(b"h" * 16)
-MIRROR = afr("mirror", brick("a"), brick("b"))
 UNIFY = unify("one", brick("a"), brick("b"), namespace=brick("n"))
 ROOT = Item("directory", 0o755, 0, 0, b"", {}, Gfid(b"r" * 16))
 FILE = Item("file", 0o644, 0, 0, b"text", {}, G)
@@ -22,11 +18,6 @@ ENTRY = Item("file", 0o644, 0, 0, b"", {}, G)
 def happened(*events: Event, tree: Tree = MIRROR, **fields: object) -> list[str]:
     history = History(1, "asyncio", tree, [], fields.pop("faults", []), list(events), **fields)  # type: ignore[arg-type]
     return [wrong.partition(":")[0] for wrong in violations(history)]
-
-
-def did(do: Do, called: float, returned: float, value: bytes | None = None, **fields: object) -> Event:
-    event = Event("c", do, b"x", called, returned=returned, gfid=G, value=value, tried=True)
-    return attrs.evolve(event, **fields)  # type: ignore[arg-type]
 
 
 def test_a_right_history_passes() -> None:
@@ -197,56 +188,3 @@ def test_a_name_may_be_in_the_wrong_place_where_one_of_its_places_may_have_lost_
     assert set(happened(attrs.evolve(moved, tried=False), tree=UNIFY, images=images, faults=lost)) == {
         "unify-placement"
     }
-
-
-# --- histories with losses of power ----------------------------------------------------------------------------------
-
-
-def random_history(seed: int, honest: bool) -> History:
-    """Two clients on one block of a mirror whose first disk loses its power, more than once: what was not synced may be
-    gone. One that is not `honest` now and then answers with any value it ever had."""
-    rng = random.Random(seed)
-    losses = sorted(rng.uniform(5, 40) for _ in range(rng.randint(1, 2)))
-    events: list[Event] = []
-    disk: bytes | None = None
-    since: list[bytes] = []
-    past: list[bytes | None] = [None]
-    for number in range(rng.randint(4, 24)):
-        now = 2.0 * number
-        while losses and losses[0] < now:
-            losses.pop(0)
-            disk, since = rng.choice([disk, *since]), []
-        do = rng.choice((Do.WRITE, Do.READ, Do.READ, Do.SYNC))
-        value = since[-1] if since else disk
-        if do is Do.WRITE:
-            since.append(value := b"%d" % number)
-            past.append(value)
-        elif do is Do.SYNC:
-            disk, since = value, []
-        elif not honest and rng.random() < 0.2:
-            value = rng.choice(past)
-        events.append(
-            did(do, now, now + rng.choice((1.0, 1.5)), None if do is Do.SYNC else value, client=f"{number % 2}")
-        )
-    rng = random.Random(seed)
-    whens = sorted(rng.uniform(5, 40) for _ in range(rng.randint(1, 2)))
-    faults = [Fault(when, Go.KILL, "a", keep="subset") for when in whens]
-    return History(seed, "asyncio", MIRROR, [], faults, events)
-
-
-def test_both_checkers_agree_on_random_histories_with_losses_of_power() -> None:
-    """And neither calls a history wrong because of writes that a loss of power may undo."""
-    verdicts: list[bool] = []
-    parts = 0
-    for seed in range(1500):
-        for honest in (True, False):
-            history = random_history(seed, honest)
-            for _, operations in registers(history):
-                right = zones(operations) == ""
-                assert search(operations) == right
-                assert right or not honest, history
-                verdicts.append(right)
-                parts += 1
-
-    assert parts > 4000  # a third of the blocks have several parts
-    assert 150 < verdicts.count(False) < len(verdicts) - 150

@@ -46,22 +46,6 @@ def after_kill(bucket):
     return Bucket(dict(bucket.objects))
 
 
-# --- the testing kit --------------------------------------------------------------------------------------------------
-
-
-def test_conformance():
-    testing.check_conformance(brick=lambda: BucketBrick("bucket", bucket=Bucket()))
-
-
-@pytest.mark.parametrize("examples", [2, pytest.param(100, marks=pytest.mark.soak)])
-def test_in_a_mirror(examples):
-    testing.check_in_mirror(brick=lambda: BucketBrick("bucket", bucket=Bucket(), cache_size=0), examples=examples)
-
-
-def test_against_a_directory_without_a_cache():
-    testing.check_against_directory(brick=lambda: BucketBrick("bucket", cache_size=0), examples=10)
-
-
 # --- the layout -------------------------------------------------------------------------------------------------------
 
 

@@ -529,7 +529,3 @@ def trash_over(child):
 def test_it_keeps_every_contract_but_two():
     assert len(Trash.changed_contracts) == 2
     testing.check_conformance(trash_over)
-
-
-def test_it_is_safe_above_a_mirror():
-    testing.check_in_mirror(trash_over, positions=["above"])

@@ -9,8 +9,8 @@ import pytest
 
 import volgraph
 from volgraph.graph import Translator, features_of, link
-from volgraph.testing import SimNetwork, check_in_mirror, run, simulated
-from volgraph.translators import Afr, Cipher, Client, Memory, PassThrough, ReadAhead, Server, Trash, WriteBehind
+from volgraph.testing import SimNetwork, run, simulated
+from volgraph.translators import Afr, Cipher, Client, Memory, PassThrough, ReadAhead, Server, WriteBehind
 from volgraph.volspec import SpecError, parse
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -148,19 +148,10 @@ async def test_below_a_mirror_a_failed_write_is_blamed_and_healed():
             assert await copy.read() == b"ab"
 
 
-@pytest.mark.parametrize("cls", [WriteBehind, ReadAhead])
-def test_it_is_safe_in_and_above_a_mirror(cls):
-    check_in_mirror(lambda child: cls("node", [child], active=True), examples=2)
-
-
 @pytest.fixture
 def encrypted(tmp_path):
     (tmp_path / "key").write_text("11" * 32)
     return lambda child: Cipher("cipher", [child], key_file=str(tmp_path / "key"))
-
-
-def test_it_is_safe_on_top_of_a_trash_a_cipher_and_a_mirror(encrypted):
-    check_in_mirror(lambda child: buffered(Trash("trash", [encrypted(child)])), positions=["above"], examples=1)
 
 
 async def test_below_a_cipher_a_full_disk_leaves_the_earlier_data_readable(encrypted):

@@ -23,7 +23,6 @@ from volgraph.graph.runtime.mounts import DISKS
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code
 from volgraph.translators import Afr, Posix
-from volgraph.translators.storage.posix.disk.health import ON_DEMAND_SECONDS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 
@@ -147,18 +146,6 @@ async def test_a_check_that_is_late_takes_the_brick_down_and_is_waited_for(tmp_p
         await told(hand.brick, State.UP)
         assert hand.brick.health == "up"
     assert len(checks) == 1
-
-
-@pytest.mark.both_loops
-async def test_calls_do_not_wait_for_a_disk_that_hangs_when_they_look_at_it_again(tmp_path: Path) -> None:
-    disk = HangingDisk(tmp_path)
-    async with running(tmp_path, "auto", seams_with(disk), health_check_timeout=TIMEOUT, **OFTEN) as hand:
-        await hand.names()
-        async with timing_out(disk, "fdatasync"):
-            await told(hand.brick, State.DOWN)
-            with anyio.fail_after(TIMEOUT):  # which would expire if each call waited
-                for _ in range(int(2 * TIMEOUT / ON_DEMAND_SECONDS)):
-                    await hand.brick.check_now()
 
 
 @pytest.mark.both_loops

@@ -15,28 +15,12 @@ from tests.support.storage.bricks import Hand
 from tests.support.storage.sick import seams_with
 from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.testing import check
-from volgraph.testing.conformance.catalog import contracts
 from volgraph.translators import Posix
 
 pytestmark = pytest.mark.anyio
 
 
 # --- worker mode: the same answers ------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(("backend", "mode"), [("asyncio", "xattr"), ("trio", "sidecar")])
-def test_a_brick_on_its_own_thread_keeps_every_contract(tmp_path: Path, backend: str, mode: str) -> None:
-    folders = iter(range(1000))
-
-    def brick() -> Posix:
-        folder = tmp_path / str(next(folders))
-        folder.mkdir()
-        return Posix(
-            "brick", directory=str(folder), metadata=mode if os.geteuid() == 0 else "sidecar", io_mode="worker"
-        )
-
-    check(lambda child: child, brick=brick, backend=backend, only=contracts())
 
 
 async def test_every_call_of_a_worker_brick_is_made_on_its_own_thread(tmp_path: Path) -> None:

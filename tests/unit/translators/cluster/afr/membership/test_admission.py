@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import itertools
 import logging
-import random
 from typing import Any
 
 import anyio
@@ -71,30 +70,6 @@ async def test_first_use_waits_for_every_child_and_names_the_missing_one() -> No
 
         await bench.write("f", b"x")
         assert bench.images_equal()
-
-
-@pytest.mark.both_loops
-@pytest.mark.parametrize("count", [2, 3])
-async def test_a_first_use_ends_however_answers_and_events_of_the_children_cross(count: int) -> None:
-    """A child that is a cluster tells of each brick that connects, and is then asked again."""
-    for seed in range(100):
-        chance, stores = random.Random(seed), disks(count)
-        async with mirror_of_stores(stores, off=range(count)) as bench:
-            gates = [Gate(switch, "lookup", "setxattr", "fsyncdir") for switch in bench.switches]
-            for switch in bench.switches:
-                switch.turn(True)
-            events = 3
-            while any(gate.busy for gate in gates):
-                if events and chance.random() < 0.3:
-                    events -= 1
-                    switch = chance.choice(bench.switches)
-                    switch.rise(ChildChanged(switch))
-                chance.choice(gates).let_go()
-                await anyio.lowlevel.checkpoint()
-            for gate in gates:
-                gate.open()
-            assert afr_of(bench).replicas.up == set(range(count)), seed
-            assert all(map(identity, stores)), seed
 
 
 async def test_empty_mount_points_are_no_new_mirror_for_a_client_that_has_used_the_disks() -> None:

@@ -21,7 +21,6 @@ from volgraph.graph.runtime import tasks
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.txn import change as change_module
 from volgraph.translators.cluster.afr.txn import dir_write as names_module
-from volgraph.translators.cluster.afr.txn import eager_lock
 from volgraph.translators.cluster.afr.txn.transaction import Transaction
 from volgraph.translators.storage.memory import Memory
 
@@ -338,34 +337,3 @@ async def test_a_name_without_a_gfid_gets_one_though_its_directory_is_kept_open(
         bench.switches[0].refuse = lambda name, args: next(answers, None) if name == "lookup" else None
         with anyio.fail_after(5):
             assert (await bench.top.lookup(bench.requesting(), await bench.loc("a"))).iatt.is_dir
-
-
-@pytest.mark.both_loops
-@pytest.mark.parametrize("contents", [False, True])
-async def test_another_client_gets_its_turn_though_no_brick_tells_that_it_waits(
-    contents: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(eager_lock, "RENEWALS_MAX", 2)
-    async with benches.clients(eager_entry_lock="on", post_op_delay=0.03) as (one, two):
-        untold(one)
-        fd, served = await one.create("f"), anyio.Event()
-        there = await two.open("f")
-
-        async def busy() -> None:
-            number = 0
-            while not served.is_set():
-                number += 1
-                if contents:
-                    await one.top.writev(one.call, fd, b"1", 0)
-                else:
-                    await one.mkdir(f"d{number}")
-                await anyio.lowlevel.checkpoint()
-
-        with anyio.fail_after(10):
-            async with anyio.create_task_group() as group:
-                group.start_soon(busy)
-                await anyio.sleep(0.01)
-                await (two.top.writev(two.call, there, b"2", 1) if contents else two.mkdir("other"))
-                served.set()
-
-        assert one.images_equal()

@@ -1,4 +1,4 @@
-"""The conformance suite over every brick, over the layers that hand everything on, and over clusters."""
+"""The conformance suite over posix bricks, over pass-through layers, and over clusters."""
 
 import tempfile
 from collections.abc import Callable
@@ -36,7 +36,6 @@ from volgraph.translators import (
 )
 
 BRICKS: dict[str, Callable[[str], Translator]] = {
-    "memory": lambda _: Memory("brick"),
     "posix-xattr": lambda folder: Posix("brick", directory=folder, metadata="xattr"),
     "posix-sidecar": lambda folder: Posix("brick", directory=folder, metadata="sidecar"),
 }

@@ -1,0 +1,69 @@
+"""Admission and eager locks make progress under adverse schedules."""
+
+import random
+
+import anyio
+import anyio.lowlevel
+import pytest
+
+from tests.support.cluster import bench as benches
+from tests.support.cluster.bench import Gate, afr_of
+from tests.support.cluster.identity_bench import disks, identity, mirror_of_stores
+from volgraph.graph import ChildChanged
+from volgraph.translators.cluster.afr.txn import eager_lock
+
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.both_loops]
+
+
+@pytest.mark.parametrize("count", [2, 3])
+async def test_first_admission_completes_in_any_order_of_replies_and_events(count: int) -> None:
+    """A child that is a cluster reports each brick that connects, and is then queried again."""
+    for seed in range(100):
+        chance, stores = random.Random(seed), disks(count)
+        async with mirror_of_stores(stores, off=range(count)) as bench:
+            gates = [Gate(switch, "lookup", "setxattr", "fsyncdir") for switch in bench.switches]
+            for switch in bench.switches:
+                switch.turn(True)
+            events = 3
+            while any(gate.busy for gate in gates):
+                if events and chance.random() < 0.3:
+                    events -= 1
+                    switch = chance.choice(bench.switches)
+                    switch.rise(ChildChanged(switch))
+                chance.choice(gates).let_go()
+                await anyio.lowlevel.checkpoint()
+            for gate in gates:
+                gate.open()
+            assert afr_of(bench).replicas.up == set(range(count)), seed
+            assert all(map(identity, stores)), seed
+
+
+@pytest.mark.parametrize("contents", [False, True])
+async def test_waiting_client_gets_the_lock_without_contention_notices(
+    contents: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(eager_lock, "RENEWALS_MAX", 2)
+    async with benches.clients(eager_entry_lock="on", post_op_delay=0.03) as (one, two):
+        for brick in one.bricks:
+            brick.set_notices(False, 0)
+        fd, served = await one.create("f"), anyio.Event()
+        there = await two.open("f")
+
+        async def busy() -> None:
+            number = 0
+            while not served.is_set():
+                number += 1
+                if contents:
+                    await one.top.writev(one.call, fd, b"1", 0)
+                else:
+                    await one.mkdir(f"d{number}")
+                await anyio.lowlevel.checkpoint()
+
+        with anyio.fail_after(10):
+            async with anyio.create_task_group() as group:
+                group.start_soon(busy)
+                await anyio.sleep(0.01)
+                await (two.top.writev(two.call, there, b"2", 1) if contents else two.mkdir("other"))
+                served.set()
+
+        assert one.images_equal()
