@@ -61,7 +61,7 @@ from .locks.internal import EntryLock, InodeLock
 from .locks.open_fds import NOT_FOR_CHILDREN, Missing, OpenFd
 from .quorum import with_agreed_drift
 from .read.fast_path import afr_features
-from .read.inode_read import read
+from .read.inode_read import read, settle_inode
 from .read.inspection import nothing_is_pending, readable_copies
 from .read.lookup import hinted_lookup, lookup, lookup_settled, object_at
 from .read.readdir import Ask, Compare, JoinedListing, compare_listed
@@ -244,6 +244,8 @@ class Afr(Assembly):
         return reply
 
     async def fstat(self, call: Call, fd: Fd) -> Attributes:
+        if call.xdata and SETTLE_KEY in call.xdata:
+            await settle_inode(self, fd.gfid)
         reply = await self._read(Translator.fstat, call, fd)
         if reply.xdata and DRIFT_KEY in reply.xdata:
             reply.xdata = with_agreed_drift(reply.xdata, await self.fencing.fan_out(Translator.fstat, call, fd))
@@ -416,8 +418,8 @@ class Afr(Assembly):
         listing = self._slot(fd).listing
         serving = None if listing is None or certain else listing.first
         for entry in reply.entries:
-            state = self.replicas.inodes.known(entry.gfid or NULL_GFID)
-            if state is None or state.generation != self.replicas.generation or serving not in state.readable:
+            state = self.replicas.cached(entry.gfid or NULL_GFID)
+            if state is None or serving not in state.readable:
                 entry.iatt, entry.xdata = None, None
             else:
                 entry.xdata = without_own(self.replicas.keys, entry.xdata)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
@@ -482,6 +482,15 @@ def witnessed(copies: Mapping[int, Copy], kind: Kind) -> dict[int, int]:
         + (pending[i][i] if others[i] or not any(others.values()) else 0)
         for i, copy in copies.items()
     }
+
+
+def is_unsettled(current: Set[int], dirty: Set[int], quorum: Quorum) -> bool:
+    """Return whether the unblamed copies `current` may differ, given the copies with an abandoned `dirty` flag.
+
+    A change is sent only after its pre-op has reached a quorum, and a change of unknown outcome keeps all its flags. So
+    if a majority is clean, the others have only missed a post-op, or got a pre-op that no change followed.
+    """
+    return not current.isdisjoint(dirty) and not (quorum.overlaps and quorum.met(current - dirty))
 
 
 def taking_part(directory: Mapping[int, Copy]) -> frozenset[int]:

@@ -21,7 +21,7 @@ from volgraph.graph.graph import own_nodes, reached_only_through
 from volgraph.graph.healing import HealReport
 from volgraph.translators.storage.drift import MirrorClients
 
-from .changelog import Counters
+from .changelog import Counters, Kind
 from .listing import ListingCache
 from .membership.fencing import Fencing
 from .options import AfrSettings
@@ -127,7 +127,7 @@ class Healer(Protocol):
     async def settle_location(self, parent: Gfid, directory: Gfid) -> bool: ...
     async def settle_ancestors(self, directory: Gfid) -> None: ...
     async def settle_in_doubt(self, directories: Collection[Gfid], waits: bool = True) -> None: ...
-    async def heal_now(self, gfid: Gfid) -> None: ...
+    async def heal_now(self, gfid: Gfid, kinds: Collection[Kind] = ...) -> None: ...
     async def examine(self, gfid: Gfid) -> bool: ...
     async def compare(self, gfid: Gfid) -> None: ...
     def compare_soon(self, gfid: Gfid) -> None: ...
@@ -203,6 +203,11 @@ class ReplicaSet(AfrSettings):
         """Whether all changes to the replicas go through this afr."""
         return reached_only_through(self)
 
+    @property
+    def may_have_other_clients(self) -> bool:
+        """Whether other clients may change the replicas, in this process or through a server."""
+        return bool(self.servers) or not self.is_alone
+
     @cached_property
     def servers(self) -> Sequence[Translator]:
         """The nodes below that connect to a server, or simulate one."""
@@ -237,6 +242,12 @@ class ReplicaSet(AfrSettings):
         Those of a GlusterFS cluster are excluded, because this afr's keys have different names there.
         """
         return [node for node in own_nodes(self) if isinstance(node, ReplicaSet) and node is not self]
+
+    @property
+    def afrs_in_graph(self) -> list[ReplicaSet]:
+        """All afrs of the volume in this process, including this one."""
+        top = next((node for node in self._nodes_above() if not node.parents), self)
+        return [node for node in children_first(top) if isinstance(node, ReplicaSet) and hasattr(node, "replicas")]
 
     @property
     def below_another(self) -> bool:

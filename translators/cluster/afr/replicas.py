@@ -1,7 +1,7 @@
 """The replicas as fops see them. All other components of afr build on this.
 
 - `Replicas`: the members, the quorum, and the cache of each object's good copies. A cached result is valid for one
-  membership epoch.
+  membership epoch, and until a caller is granted a lock.
 - `OfflineLog`: logs replicas that go offline and return.
 - `UncleanReplicas`: how to treat replicas that may have lost data in an unclean shutdown.
 - `OutdatedReplicas`: tracks which replicas missed changes made by this client.
@@ -30,7 +30,7 @@ from volgraph.translators.common.missed_changes import PreImage
 from . import superblock
 from .changelog import NO_REPLICAS, NONE, Counters, Keys, Kind, added, one_miss
 from .membership.state import Members
-from .quorum import Copy, Quorum, combined_error, contents_of, file_arbiters, readable, unblamed
+from .quorum import Copy, Quorum, combined_error, contents_of, file_arbiters, is_unsettled, readable, unblamed
 
 R = TypeVar("R")
 
@@ -70,6 +70,8 @@ class InodeState:
     changed_at: int = 0
     """The value of `Replicas.moment` when this client last learned that a replica missed, or may have missed, a change.
     """
+    inspected_at: int = 0
+    """The value of `Replicas.moment` when the replicas were asked. See `Replicas.expired_at`."""
 
     def learn(self, inspection: Inspection) -> bool:
         """Cache the result of an inspection. Return False, caching nothing, if a change has outdated it."""
@@ -80,12 +82,14 @@ class InodeState:
         self.split, self.in_doubt = inspection.split, inspection.in_doubt
         # A change in flight, perhaps by another client, may blame a replica as soon as it ends.
         self.generation = NO_EPOCH if inspection.changing else inspection.generation
+        self.inspected_at = inspection.moment
         return True
 
     def cache_all_good(self, generation: int, moment: int, copies: frozenset[int]) -> None:
         """Like `learn`, for an inspection that found all of `copies` alike and no counters set."""
         if self.changed_at <= moment:
             self.generation, self.readable, self.split = generation, copies, False
+            self.inspected_at = moment
             self.file_arbiters = self.witnesses = self.incomplete = self.in_doubt = NO_REPLICAS
 
 
@@ -116,6 +120,16 @@ class Inspection:
     def may_change(self) -> bool:
         """Like `changing`, but ignoring the dirty flags of stale copies, which remain until a heal."""
         return self._marked(self.good or self.copies)
+
+    def unsettled(self, quorum: Quorum) -> list[Kind]:
+        """Return the kinds of change, other than of entries, in which the good copies may differ from a later heal."""
+        kinds = []
+        for kind in (Kind.DATA, Kind.METADATA):
+            current, own = unblamed(self.copies, (kind,)), self.own_dirty_counts
+            dirty = {child for child in current if self.copies[child].record.dirty[kind] > own.get(child, NONE)[kind]}
+            if is_unsettled(current, dirty, quorum):
+                kinds.append(kind)
+        return kinds
 
     @property
     def good(self) -> dict[int, Copy]:
@@ -198,6 +212,8 @@ class Replicas:
 
     An inspection that started at a lower number does not reflect the change.
     """
+    expired_at: int = field(init=False, default=0)
+    """The `moment` of the last `expire_all`. Reads do not rely on an inspection that started earlier."""
     inodes: Inodes[InodeState] = field(init=False, factory=lambda: Inodes(InodeState))
     under_way: set[InFlightChange] = field(init=False, factory=set)
     """Changes that have their own transaction, until its last step completes."""
@@ -275,10 +291,17 @@ class Replicas:
 
     # --- cached object state -----------------------------------------------------------------------------------------
 
+    def cached(self, gfid: Gfid) -> InodeState | None:
+        """Return the state of an object if a read may rely on it, and None if the object must be inspected first."""
+        state = self.inodes.known(gfid)
+        if state is None or state.generation != self.generation or state.inspected_at < self.expired_at:
+            return None
+        return state
+
     def known_readable(self, gfid: Gfid) -> frozenset[int]:
         """Return the replicas known to have a good copy. Empty if the object must be inspected first."""
-        state = self.inodes.known(gfid)
-        return state.readable if state is not None and state.generation == self.generation else NO_REPLICAS
+        state = self.cached(gfid)
+        return NO_REPLICAS if state is None else state.readable
 
     def last_readable(self, gfid: Gfid) -> frozenset[int]:
         """Return the replicas that were good at the last inspection, even if the object was dirty then.
@@ -331,6 +354,18 @@ class Replicas:
     def ask_again(self, gfid: Gfid) -> None:
         """Force an inspection before the next read, as after a change with an unknown outcome."""
         self._changed(gfid).generation = NO_EPOCH
+
+    def expire(self, gfid: Gfid) -> None:
+        """Force an inspection before the next read, because a replica may have missed another client's change.
+
+        Unlike `ask_again`, this does not slow down changes, whose pre-op reads the blame anyway.
+        """
+        self._changed(gfid).inspected_at = -1
+
+    def expire_all(self) -> None:
+        """Like `expire`, for every object."""
+        self.moment += 1
+        self.expired_at = self.moment
 
     def _changed(self, gfid: Gfid) -> InodeState:
         state = self.inodes[gfid]

@@ -175,6 +175,10 @@ class Run:
     locator: GfidLocator = field(factory=GfidLocator)
     suspicious: set[Gfid] = field(factory=set)
     """Objects whose copies are compared even without changelog counters."""
+    kinds: Collection[Kind] = tuple(Kind)
+    """The kinds of change to heal."""
+    is_awaited: bool = False
+    """True if a caller's fop needs the result, so that the heal waits for other healers of the same object."""
     thorough: bool = False
     """True for a scrub, which compares the copies of every object."""
     policy: Policy = field(factory=Policy)
@@ -811,7 +815,7 @@ class HealContext:
         async with AsyncExitStack() as locks:
             if kind is not Kind.METADATA:
                 locks.enter_context(self.afr.transactions.released((self.gfid,)))
-            await self._take(lock, self.afr.healing_domain, waits, locks)
+            await self._take(lock, self.afr.healing_domain, waits or self.run.is_awaited, locks)
             self._client_lock = lock, await locks.enter_async_context(AsyncExitStack())
             await self._take(lock, self.afr.name, True, self._client_lock[1])
             self._locked_on = frozenset(self.members)

@@ -40,6 +40,7 @@ from volgraph.graph.healing import Conflict, HealCode, HealItem, HealReport, Nam
 
 from ..changelog import ZEROS, Kind, Update
 from ..listing import PARKED_PREFIX
+from ..read.inspection import ABSENT
 from ..read.lookup import lookup
 from ..reconcile.inode import detect_restored_counters, examine_contents, mark_verified
 from ..reconcile.policy import Policy
@@ -231,7 +232,7 @@ WAITS_FOR_ANOTHER_HEALER = (
 FENCE_SECONDS = 2.0
 """How long a requested heal waits for fenced replicas. The caller's last fop may have fenced a distant one."""
 PLACING_ROUNDS = 3
-"""How many times a lookup heals the ancestors of a directory that was moved out of band."""
+"""How many times a waiting caller heals the ancestors of an object whose location differs between replicas."""
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 600.0
 """Initial and maximum retry delay of the background heal. It doubles with each error."""
 
@@ -476,7 +477,7 @@ class HealDaemon:
         pace = pace or Throttle()
 
         def new_run() -> HealSweep:
-            usual = Policy.parse(self.afr.favorite_child_policy, [child.name for child in self.afr.children])
+            usual = self._configured_policy()
             run = HealSweep(
                 thorough=full, policy=policy or usual, resolving=policy is not None, name=name, on_healed=on_healed
             )
@@ -499,6 +500,9 @@ class HealDaemon:
             except OSError as error:
                 self._set_trouble(f"failed: {error.strerror}")
                 raise
+
+    def _configured_policy(self) -> Policy:
+        return Policy.parse(self.afr.favorite_child_policy, [child.name for child in self.afr.children])
 
     async def _heal_everything(self, new_run: Callable[[], HealSweep], full: bool, pace: Throttle) -> HealReport:
         being_filled, behind = self.afr.resync_markers.under_way(), self.afr.outdated.being_healed()
@@ -988,7 +992,7 @@ class HealDaemon:
         self.wake()
 
     async def _retry_with_online(self, work: Callable[[], Awaitable[R]]) -> R:
-        """Run `work` for a waiting caller, and retry without any replica that goes offline meanwhile.
+        """Run `work` for a waiting caller, and retry without any replica that goes offline or loses the object.
 
         The caller would not have noticed had the replica gone earlier. Raises EBUSY if the work has to wait.
         """
@@ -1000,7 +1004,7 @@ class HealDaemon:
                     return await work()
             except (HealDeferred, SplitBrain, OSError) as error:
                 why = error if isinstance(error, OSError) else error.__cause__
-                if may_go and isinstance(why, OSError) and why.errno == errno.ENOTCONN:
+                if may_go and isinstance(why, OSError) and why.errno in (errno.ENOTCONN, *ABSENT):
                     continue
                 if isinstance(error, OSError):
                     raise
@@ -1107,14 +1111,33 @@ class HealDaemon:
                 await self._log_remarks(gfid, remarks)
         self.wake()
 
-    async def heal_now(self, gfid: Gfid) -> None:
-        """Heal one object while a caller waits, without waiting for other heals.
+    async def heal_now(self, gfid: Gfid, kinds: Collection[Kind] = tuple(Kind)) -> None:
+        """Heal these kinds of change of one object while a caller waits, without waiting for unrelated heals.
 
-        What cannot be done now stays pending, and the contents of a directory's entries follow in the background.
+        If the object is blocked by a missed creation or move, the directories involved are healed first. What cannot be
+        done now stays pending, and the contents of a directory's entries follow in the background.
         """
-        with suppress(OSError, HealDeferred, SplitBrain), self._faults.as_errors(gfid):
-            await heal_object(HealContext(self.afr, gfid, self.afr.replicas.own_call()), ignore)
+        afr = self.afr
+        run = HealSweep(kinds=kinds, is_awaited=True, policy=self._configured_policy())
+        left_to_background = HealQueue(afr, run, {})
+        for _ in range(PLACING_ROUNDS):
+            epoch = afr.replicas.generation
+            await self._heal_one(gfid, run, left_to_background)
+            if gfid in run.waiting:
+                run.kinds = {*kinds, Kind.ENTRY}
+                for directory in await self._ancestors_top_down(run, {gfid} | unplaced_objects(run)):
+                    await self._heal_one(directory, run, left_to_background)
+            elif epoch == afr.replicas.generation:
+                break
+        if run.progressed:
+            afr.changed()
         self.wake()
+
+    async def _ancestors_top_down(self, run: Run, gfids: Collection[Gfid]) -> list[Gfid]:
+        """Return the directories that contain these objects on any online replica, each after its parent."""
+        places = product(sorted(self.afr.replicas.up), sorted(gfids))
+        chains = [await ancestors_on(self.afr, run, child, gfid) for child, gfid in places]
+        return list(dict.fromkeys(directory for chain in chains for directory in reversed(chain)))
 
     async def settle_location(self, parent: Gfid, directory: Gfid) -> bool:
         """Heal the location of a directory that replicas have in different places, while a caller waits.
@@ -1128,10 +1151,7 @@ class HealDaemon:
             if directory not in unplaced_objects(run):
                 return changed
             unplaced, run.with_two_places, changed = sorted(unplaced_objects(run)), set(), True
-            ways = [
-                await ancestors_on(self.afr, run, *each) for each in product(sorted(self.afr.replicas.up), unplaced)
-            ]
-            for above in dict.fromkeys(above for way in ways for above in reversed(way)):
+            for above in await self._ancestors_top_down(run, unplaced):
                 await self._settle(run, above)
             await self._settle(run, parent)
             await forget_relocated(self.afr, run)

@@ -41,7 +41,7 @@ from volgraph.translators.common.missed_changes import PreImage
 
 from ..changelog import CONTENTS, Kind
 from ..journal import is_stamped, matches_journal
-from ..quorum import Copy, Direction, best_file
+from ..quorum import Copy, Direction, best_file, is_unsettled
 from ..reconcile.inode import (
     choose,
     detect_restored_counters,
@@ -152,7 +152,8 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
 
     1. Every copy is blamed: see `_decided`.
     2. Some copies are not blamed, and no change is in doubt: those copies.
-    3. Some copies are not blamed, but a change is in doubt: the one among them that `best_file` chooses.
+    3. Some copies are not blamed, but a change is in doubt: the `_clean_majority`, or else the one among them that
+       `best_file` chooses.
 
     A copy that a crash has torn is never a source. All other copies are overwritten. An out-of-band edit in one of
     them is first saved as a conflict copy.
@@ -175,10 +176,11 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     await require_same_name(healing, source, unkept, found)
     edited = list[int]()
     if healing.in_doubt(Kind.DATA, sources):
-        source = best_file(healing.copies, sources)
-        edited += await _changed_since_doubt(healing, source, sources - {source})
-        sinks |= sources - {source}
-        sources = {source}
+        chosen = _clean_majority(healing, sources) or {best_file(healing.copies, sources)}
+        source = min(chosen)
+        edited += await _changed_since_doubt(healing, source, sources - chosen)
+        sinks |= sources - chosen
+        sources = chosen
     behind_and_edited, equal = await _check_edited_sinks(healing, source, unkept)
     edited += behind_and_edited
     for child in edited:
@@ -200,6 +202,19 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     healing.seconds_left = math.inf
     _raise_for_unhealed(healing, rewriting.errors)
     return True
+
+
+def _clean_majority(healing: HealContext, unblamed: set[int]) -> set[int]:
+    """Return the copies without a dirty flag if they are a majority, as after one link broke under an eager lock.
+
+    Overwriting them would make the file unavailable to the client that reaches only them. After a power loss, or if the
+    sizes differ, the absence of a flag proves nothing.
+    """
+    afr, dirty = healing.afr, {child for child in unblamed if healing.in_doubt(Kind.DATA, [child])}
+    sizes = {healing.copies[child].iatt.size for child in unblamed}
+    if afr.unclean.children or len(sizes) > 1 or is_unsettled(unblamed, dirty, afr.replicas.quorum):
+        return set()
+    return unblamed - dirty
 
 
 async def _torn_sources(healing: HealContext, sources: frozenset[int]) -> frozenset[int]:

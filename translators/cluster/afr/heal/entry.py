@@ -466,6 +466,9 @@ async def heal_one_entry(healing: HealContext, name: bytes, found: Callable[[Gfi
 
 
 async def _begin(healing: HealContext, found: Callable[[Gfid], None]) -> DirectoryHeal:
+    if healing.afr.strict_reads and healing.away and healing.directed(Kind.ENTRY).split:
+        # A merge could undo a change, and strict reads would then trust it. See `require_ordered_entries`.
+        raise HealDeferred(f"{healing.names(healing.away)} must be online first: the other replicas blame each other")
     if await protect_if_archived(healing):
         journal = await merged_journal(healing.afr, healing.call, healing.gfid)
     else:

@@ -68,6 +68,8 @@ async def _heal(healing: HealContext, found: Callable[[Gfid], None]) -> Result:
         healing.run.edits.compared += 1
     unseen = healing.compares and Kind.DATA in kinds and len(healing.copies) > 2 and healing.marked(Kind.DATA)
     for kind in kinds:
+        if kind not in healing.run.kinds:
+            continue
         healing.turn_to(kind)
         compared = healing.compares or (healing.run.resolving and kind is Kind.METADATA)
         if not healing.marked(kind) and (not compared or await seem_alike(healing, kind)):

@@ -13,6 +13,7 @@ from volgraph.graph import (
     Answers,
     Call,
     EntryLockCommand,
+    Fd,
     LockCommand,
     LockType,
     Outcome,
@@ -23,6 +24,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.xdata import WITHDRAW_KEY
 
 from ..quorum import combined_error
+from ..read.inode_read import settle_inode
 from ..replica_set import ReplicaSet
 from ..replicas import Replicas
 from .held import give, given
@@ -279,6 +281,12 @@ class CallerLocks:
                     await asking.give()
                     raise refused
                 await (asking.wait_in_turn() if isinstance(lock, FcntlLock) else asking.wait_in_order())
+            if not waiter.gave_up and replicas.quorum.met(asking.granted.on(replicas)):
+                try:
+                    await self._revalidate(lock)
+                except Exception:  # a bug in a child
+                    await asking.give()
+                    raise
         if waiter.gave_up:
             await asking.give()
             raise fail(errno.ECANCELED, replicas.name)
@@ -290,6 +298,27 @@ class CallerLocks:
         waiter.holds = asking.asked
         granted.reply = asking.outcomes[granted.children[0]].value
         return granted
+
+    async def _revalidate(self, lock: Lock) -> None:
+        """Make the new holder of a lock see every write of its previous holder, which may have missed a replica.
+
+        A lock on an open file may guard other files too, such as a database's journal or the blocks of a sharded file,
+        and those may be on another mirror of the volume. A mirror above locks only what it changes, and sends
+        `SETTLE_KEY` when it needs that. Entry locks need nothing, because every lookup asks all replicas.
+        """
+        afr, gfid = self._afr, lock.target.gfid
+        if isinstance(lock, EntryLock):
+            return
+        if afr.may_have_other_clients:
+            afr.replicas.expire(gfid)
+        if isinstance(lock, InodeLock) and (afr.is_inner or not isinstance(lock.target, Fd)):
+            return
+        for mirror in afr.afrs_in_graph:
+            if mirror.may_have_other_clients:
+                mirror.replicas.expire_all()
+        if not afr.replicas.known_readable(gfid):
+            with suppress(OSError):  # the lock is valid regardless, and the holder's next read meets the same error
+                await settle_inode(afr, gfid)
 
     async def give_back(self, call: Call, lock: Lock, domain: str) -> Any:
         """Unlock on all replicas and withdraw blocked requests. Fail only if no replica held the lock.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TypeVar
 
 from volgraph.graph import Call, Fd, Flock, Gfid, Iatt, Loc, LockType, Translator, fail
@@ -21,6 +21,48 @@ from ..quorum import Quorum, certain
 from ..replica_set import ReplicaSet
 from ..replicas import Inspection
 from .inspection import ABSENT, INSPECTIONS_MAX, inspect, readable_copies, readable_for
+
+# --- changes of unknown outcome ---------------------------------------------------------------------------------------
+# A client locks what it changes, so a dirty flag that is seen under the lock was abandoned.
+
+
+async def settle_inode(afr: ReplicaSet, gfid: Gfid) -> None:
+    """Heal an object if a change of its data or metadata has an unknown outcome, so that the caller can build on it."""
+    call, quorum = afr.replicas.own_call(), afr.replicas.quorum
+    try:
+        inspection = await inspect(afr, call, gfid)
+        if inspection.unsettled(quorum):
+            async with _read_locked(afr, call, gfid, inspection) as idle:
+                inspection = idle
+    except OSError as error:
+        if error.errno not in ABSENT:
+            raise
+        return  # an open file without a name cannot be healed
+    if kinds := inspection.unsettled(quorum):
+        await afr.healer.heal_now(gfid, kinds)
+
+
+@asynccontextmanager
+async def _read_locked(afr: ReplicaSet, call: Call, gfid: Gfid, last: Inspection) -> AsyncIterator[Inspection]:
+    """Hold a read lock on a whole file or directory, and yield an inspection made under it.
+
+    The copies of the `last` inspection are locked. If one is gone by then, the remaining quorum is used.
+    """
+    is_dir = any(copy.iatt.is_dir for copy in last.copies.values())
+    lock: Lock = EntryLock(Loc(gfid), None, LockType.READ) if is_dir else InodeLock(Loc(gfid), Flock(LockType.READ))
+    async with AsyncExitStack() as stack:
+        stack.enter_context(afr.transactions.released((gfid,)))
+        for retries_left in reversed(range(len(afr.children))):
+            owner = Call(lk_owner=afr.replicas.new_lock_owner())
+            try:
+                await stack.enter_async_context(held(afr, sorted(last.copies), owner, lock, afr.name, wait=True))
+                break
+            except OSError as error:
+                if error.errno not in (errno.ENOTCONN, *ABSENT) or not retries_left:
+                    raise
+            last = await inspect(afr, call, gfid)
+        yield await inspect(afr, call, gfid)
+
 
 # --- strict reads -----------------------------------------------------------------------------------------------------
 # `strict-reads` rules out two anomalies that the default allows:
@@ -36,6 +78,9 @@ from .inspection import ABSENT, INSPECTIONS_MAX, inspect, readable_copies, reada
 # - If the file changes before the copy is read, all children are asked again. If it keeps changing, it is read under a
 #   lock.
 # - A file that has lost its last name cannot be looked up. A caller that has it open reads it by the default rule.
+
+HEALS_MAX = 3
+"""How many times a strict read heals its object. A client that reaches other replicas may undo each heal."""
 
 
 async def strict_copies_for(afr: ReplicaSet, call: Call, target: Loc | Fd) -> Mapping[int, Iatt | None]:
@@ -75,25 +120,23 @@ async def quorum_attributes(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int
 
     Raises EIO if there is no such quorum and a heal cannot establish one now.
     """
-    inspection = await inspect(afr, call, gfid)
-    if _may_change(inspection):  # a client locks what it changes, so a dirty flag seen under the lock was abandoned
-        async with _read_locked(afr, gfid, next(iter(inspection.copies.values())).iatt.is_dir):
-            inspection = await inspect(afr, call, gfid)
-    good = _agreed(afr, call, inspection)
-    if not good:
-        await afr.heal(gfid)
+    for heals_left in reversed(range(HEALS_MAX + 1)):
         inspection = await inspect(afr, call, gfid)
-        good = _agreed(afr, call, inspection)
-    if not good:
-        raise _no_quorum(afr, gfid)
-    return {child: inspection.copies[child].iatt for child in good}
+        if _may_change(inspection):
+            async with _read_locked(afr, call, gfid, inspection) as idle:
+                inspection = idle
+        if good := _agreed(afr, call, inspection):
+            return {child: inspection.copies[child].iatt for child in good}
+        if heals_left:
+            await afr.healer.heal_now(gfid)
+    raise _no_quorum(afr, gfid)
 
 
 @asynccontextmanager
 async def quorum_copies_locked(afr: ReplicaSet, call: Call, gfid: Gfid) -> AsyncIterator[frozenset[int]]:
     """Lock a file against changes, and yield the copies that a quorum agrees on. Raises EIO if there are none."""
-    async with _read_locked(afr, gfid, is_dir=False):
-        good = _agreed(afr, call, await inspect(afr, call, gfid))
+    async with _read_locked(afr, call, gfid, await inspect(afr, call, gfid)) as inspection:
+        good = _agreed(afr, call, inspection)
         if not good:
             raise _no_quorum(afr, gfid)
         yield good
@@ -111,6 +154,16 @@ def _agreed(afr: ReplicaSet, call: Call, inspection: Inspection) -> frozenset[in
 
 def _no_quorum(afr: ReplicaSet, gfid: Gfid) -> ReplicasDiffer:
     return ReplicasDiffer(f"{afr.name}: too few copies of {gfid.text} are known to be good")
+
+
+def require_ordered_entries(afr: ReplicaSet, gfid: Gfid, directory: Inspection) -> None:
+    """With `strict-reads`, raise EIO if the reachable copies of a directory cannot decide a name on which they differ.
+
+    That is so if they all are blamed and another replica is unreachable. Blame has no order, so only that replica knows
+    which of them it has healed since.
+    """
+    if afr.strict_reads and directory.split and len(directory.copies) < len(afr.children):
+        raise _no_quorum(afr, gfid)
 
 
 def may_be_undone(afr: ReplicaSet, inspection: Inspection) -> bool:
@@ -132,17 +185,6 @@ def _may_change(inspection: Inspection) -> bool:
     """
     is_directory = any(copy.iatt.is_dir for copy in inspection.copies.values())
     return inspection.changing if is_directory else inspection.may_change
-
-
-@asynccontextmanager
-async def _read_locked(afr: ReplicaSet, gfid: Gfid, is_dir: bool) -> AsyncIterator[None]:
-    """Hold a read lock on a whole file or directory, on all online children."""
-    lock: Lock = EntryLock(Loc(gfid), None, LockType.READ) if is_dir else InodeLock(Loc(gfid), Flock(LockType.READ))
-    with afr.transactions.released((gfid,)):
-        async with held(
-            afr, sorted(afr.replicas.up), Call(lk_owner=afr.replicas.new_lock_owner()), lock, afr.name, wait=True
-        ):
-            yield
 
 
 # --- reading with failover --------------------------------------------------------------------------------------------

@@ -175,12 +175,8 @@ async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool =
     """
     if not afr.replicas.quorum.met(afr.replicas.up):
         raise fail(errno.ENOTCONN, f"{afr.name}: quorum is not met")
-    state = afr.replicas.inodes.known(gfid)
-    if state is not None and state.generation == afr.replicas.generation and not fresh:
-        found = state.readable
-    else:
-        found = (await inspect(afr, call, gfid)).readable
-    return found or raise_no_good_copy(afr, gfid)
+    state = None if fresh else afr.replicas.cached(gfid)
+    return (state or await inspect(afr, call, gfid)).readable or raise_no_good_copy(afr, gfid)
 
 
 def partial_copy_error(afr: ReplicaSet, incomplete: Collection[int]) -> OSError:

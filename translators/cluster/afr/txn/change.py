@@ -322,7 +322,7 @@ def plain_reply(transaction: Transaction, call: Call, generation: int, replies: 
     state = replicas.inodes[gfid]
     if state.changed_at > transaction.began:
         return None
-    state.generation, state.readable = generation, everywhere
+    state.generation, state.readable, state.inspected_at = generation, everywhere, transaction.began
     return replies[afr.choice.of(everywhere, gfid)]
 
 

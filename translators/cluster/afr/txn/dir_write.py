@@ -64,7 +64,7 @@ from ..replicas import NO_EPOCH
 from .change import Change, plain_reply, run_single_change, without_pre_images
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
 from .runner import Outcomes, Phases
-from .transaction import Transaction, may_use_compound
+from .transaction import InDoubt, Transaction, may_use_compound
 
 # --- protection of a file's last name on a replica that missed a hard link --------------------------------------------
 # Applications, including `mv` in a mount, may move a file by linking a new name and unlinking the old one. A full
@@ -102,10 +102,6 @@ GONE = b""
 """The entry name under which bricks report the object that a change removed or replaced (`volgraph.stood`)."""
 
 
-class InDoubt(OSError):
-    """Nothing was changed, because an in-doubt operation on these names must be resolved first."""
-
-
 @define(eq=False)
 class NameChange(Change[R]):
     """An entry operation on `touched`: one name, or the old and new names of a rename."""
@@ -115,8 +111,6 @@ class NameChange(Change[R]):
     """The directory that the operation removes or replaces, if any."""
     prelock_new_file: Callable[[Gfid], None] | None = None
     """For a `create`: called with the new file's gfid once the fop has been sent."""
-    settled: bool = field(kw_only=True, default=False)
-    """Whether the healer has just done what it can to resolve in-doubt operations."""
     let_go: Callable[[], None] | None = field(init=False, default=None)
     """When removing a directory within an open transaction: releases the eager lock on the removed directory."""
 
@@ -131,8 +125,8 @@ class NameChange(Change[R]):
         return behind
 
     def operate(self) -> Phases[None]:
-        if self.transaction.in_doubt and not self.settled and (yield from self._may_be_in_doubt()):
-            self.error = InDoubt(errno.ESTALE, os.strerror(errno.ESTALE))
+        if self.transaction.in_doubt and not self.transaction.settled and (yield from self._may_be_in_doubt()):
+            self.error = InDoubt()
         else:
             yield from super().operate()
 
@@ -565,10 +559,10 @@ class EntryWriter:
                 await self._know_and_settle(call, touched)
             if emptied is not None:
                 await readable_for(self._afr, call, Loc(emptied.gfid))
-            transaction = Transaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)])
+            transaction = Transaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)], settled=settled)
             transaction.live -= without
             with suppress(InDoubt):
-                return await run_single_change(NameChange(transaction, *how, settled=settled))
+                return await run_single_change(NameChange(transaction, *how))
         await self._afr.healer.settle_in_doubt(directories)
         return await self._change_unshared(call, touched, emptied, how, without, settled=True)
 
@@ -615,7 +609,7 @@ class EntryWriter:
         afr, made = self._afr, done.reply
         state = afr.replicas.inodes[made.iatt.gfid]
         if made.iatt.gfid == done.call.asked("gfid-req") and state.changed_at <= done.transaction.began:
-            state.generation, state.readable = done.generation, done.done_on
+            state.generation, state.readable, state.inspected_at = done.generation, done.done_on, done.transaction.began
             keys = afr.replicas.keys
             file_arbiters = keys.arbiters | keys.requested_arbiters(done.call.xdata)
             if file_arbiters and made.iatt.is_file and not done.done_on <= file_arbiters:

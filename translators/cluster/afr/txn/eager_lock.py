@@ -200,15 +200,19 @@ class OpenTransactions:
     ) -> OpenTransaction:
         """Join the object's transaction, created with `begin` if there is none, and wait to acquire `claim`.
 
-        A caller that is cancelled while waiting stops counting as a user.
+        A caller that is cancelled while waiting stops counting as a user. If the change that it waited for has an
+        unknown outcome, it begins another transaction, which settles that change first.
         """
-        transaction = await self._join(call, target, begin)
-        try:
-            await transaction.enter(claim)
-        except BaseException:
-            self.remove_user(transaction)
-            raise
-        return transaction
+        while True:
+            transaction = await self._join(call, target, begin)
+            try:
+                await transaction.enter(claim)
+            except BaseException:
+                self.remove_user(transaction)
+                raise
+            if not transaction.outcome_unknown:
+                return transaction
+            self.leave(transaction, claim)
 
     def try_complete(
         self, transaction: OpenTransaction, claim: Claim, change: Change[Any], closes: bool = False
@@ -276,7 +280,8 @@ class OpenTransactions:
         while True:
             transaction = self._by_gfid.get(target.gfid)
             if transaction is None:
-                await readable_for(self._afr, call, target)
+                if not self._afr.replicas.all_good(target.gfid):  # otherwise the pre-op reveals any news
+                    await readable_for(self._afr, call, target)
                 if target.gfid not in self._by_gfid:
                     return await self._open(begin())
             elif transaction.closing:

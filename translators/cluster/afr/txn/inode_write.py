@@ -39,22 +39,32 @@ from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.xdata import APPEND_KEY, MISSED_KEY
 from volgraph.translators.common.missed_changes import UNKNOWN, PreImage, empty
 
-from ..changelog import CONTENTS, ZEROS, Kind, is_dirty_key, unpacked
+from ..changelog import CONTENTS, ZEROS, Kind, is_dirty_key, settling, unpacked
 from ..locks.internal import InodeLock
 from ..locks.open_fds import OpenFiles
 from ..locks.posix import ApplicationLocks
 from ..quorum import symmetric_error
+from ..read.inode_read import settle_inode
 from ..read.inspection import missed_unlink, readable_for
 from ..read.lookup import object_at
 from ..replica_set import ReplicaSet
 from .change import Change, run_single_change
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
 from .runner import Outcomes, Phases
-from .transaction import Transaction, is_healthy, may_defer_lock, may_use_compound
+from .transaction import InDoubt, Transaction, is_healthy, may_defer_lock, may_use_compound
 
 R = TypeVar("R")
 P = ParamSpec("P")
 T = TypeVar("T", Loc, Fd)
+
+
+async def _settling(afr: ReplicaSet, gfid: Gfid, attempt: Callable[[bool], Awaitable[R]]) -> R:
+    """Run `attempt`, which begins a transaction with the given `settled`. If it is `InDoubt`, heal and retry."""
+    with suppress(InDoubt):
+        return await attempt(False)
+    await settle_inode(afr, gfid)
+    return await attempt(True)
+
 
 # --- data writes ------------------------------------------------------------------------------------------------------
 
@@ -230,17 +240,21 @@ class DataWriter:
             raise ReplicasDiffer(
                 f"{self._afr.name}: this file was renamed out of band on one replica; run volgraph heal first"
             )
+        if target.gfid in self._afr.replicas.unverified:
+            await self._afr.healer.compare(target.gfid)
+        return await _settling(self._afr, target.gfid, partial(self._join_or_begin, call, target, span))
+
+    async def _join_or_begin(self, call: Call, target: Loc | Fd, span: Span, settled: bool) -> OpenTransaction:
         afr, transactions = self._afr, self._transactions
-        if target.gfid in afr.replicas.unverified:
-            await afr.healer.compare(target.gfid)
         stays_open = afr.eager_lock and afr.post_op_delay and transactions.may_open(target.gfid)
-        if stays_open and isinstance(target, Fd) and may_defer_lock(afr, target):
+        if stays_open and not settled and isinstance(target, Fd) and may_defer_lock(afr, target):
             return await transactions.open_unlocked(OpenTransaction(afr, Kind.DATA, (), [target]), span)
         left_out = await missed_unlink(self._afr, target)
 
         def begin() -> OpenTransaction:
             single = not self._afr.eager_lock or isinstance(target, Loc)
-            transaction = OpenTransaction(self._afr, Kind.DATA, [InodeLock.for_data(target)], [target], single=single)
+            locks = [InodeLock.for_data(target)]
+            transaction = OpenTransaction(afr, Kind.DATA, locks, [target], single=single, settled=settled)
             transaction.live -= left_out
             return transaction
 
@@ -268,14 +282,18 @@ class DataWriter:
         return DataChange(transaction, call, fop, args, False, asks, end, syncs)
 
     async def _end_of_file(self, transaction: OpenTransaction, fd: Fd) -> int:
-        """Return the file's size from a good replica, trying the next if one fails."""
+        """Return the file's size from a good replica, trying the next if one fails.
+
+        After an interrupted change, a replica that is a mirror must first settle which size it has.
+        """
+        call = transaction.call.with_xdata(settling(Kind.DATA)) if transaction.was_dirty else transaction.call
         good = transaction.live & transaction.good
         last = fail(errno.EIO, fd.gfid)
         while good:
             chosen = self._afr.choice.of(good, fd.gfid)
             good -= {chosen}
             try:
-                reply = await self._afr.fencing.ask_one(chosen, lambda child: child.fstat(transaction.call, fd), good)
+                reply = await self._afr.fencing.ask_one(chosen, lambda child: child.fstat(call, fd), good)
             except OSError as error:
                 last = error
             else:
@@ -318,15 +336,20 @@ async def change_attributes(
     there = await object_at(afr, call, target)
     if isinstance(there, Fd):
         await files.caught_up(there)
-    await readable_for(afr, call, there)
-    left_out = await missed_unlink(afr, there)
-    transaction = Transaction(afr, Kind.METADATA, [InodeLock.for_metadata(there)], [there])
-    transaction.live -= left_out
     sets_time = isinstance(args[0], NewAttributes) and args[0].mtime_ns is not None
     if sets_time and not call.attributes:
         call = attrs.evolve(call, attributes=True)
-    change: Change[R] = (TimeChange if sets_time else Change)(transaction, call, fop, (there, *args))
-    return (await run_single_change(change)).reply
+
+    async def attempt(settled: bool) -> R:
+        if not afr.replicas.all_good(there.gfid):  # otherwise the pre-op reveals any news
+            await readable_for(afr, call, there)
+        left_out = await missed_unlink(afr, there)
+        transaction = Transaction(afr, Kind.METADATA, [InodeLock.for_metadata(there)], [there], settled=settled)
+        transaction.live -= left_out
+        change: Change[R] = (TimeChange if sets_time else Change)(transaction, call, fop, (there, *args))
+        return (await run_single_change(change)).reply
+
+    return await _settling(afr, there.gfid, attempt)
 
 
 def dated(afr: ReplicaSet, new: NewAttributes) -> NewAttributes:
@@ -402,7 +425,8 @@ async def _change_flags(afr: ReplicaSet, call: Call, target: Loc | Fd, values: M
     if all(each.ok and each.reply.values == outcomes[0].reply.values for each in outcomes):
         reply: Xattrs = outcomes[0].reply
         return reply
-    transaction = Transaction(afr, Kind.METADATA, [InodeLock.for_metadata(target)], [target])
+    # It only reads, so it builds on no earlier change.
+    transaction = Transaction(afr, Kind.METADATA, [InodeLock.for_metadata(target)], [target], settled=True)
     transaction.drop(dict(enumerate(outcomes)))
     change: Change[Xattrs] = Change(transaction, call, _fop(target), (target, ADD, _reading(values)))
     return (await run_single_change(change)).reply

@@ -22,7 +22,8 @@ A replica whose reply is lost may or may not have applied the change. The other 
 - If a quorum that includes a good replica applied it, the change succeeded. The replica whose reply was lost is blamed,
   is dropped from the transaction, and keeps its dirty flag.
 - Otherwise the outcome is unknown, and the caller gets an error that says so. No replica is blamed for the change, and
-  all keep their dirty flags until a healer has compared them.
+  all keep their dirty flags until a healer has compared them. The next transaction finds the flags in its pre-op, and
+  has that done before it changes anything (see `InDoubt`).
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ from volgraph.translators.common.missed_changes import PreImage, page_of
 from ..changelog import NO_REPLICAS, Changelog, Kind, Update, flag
 from ..journal import contents_pre_images
 from ..locks.internal import InodeLock, Lock
-from ..quorum import combined_error
+from ..quorum import combined_error, is_unsettled
 from ..read.inspection import partial_copy_error
 from ..replica_set import ReplicaSet
 from .runner import Outcomes, Phase, Phases, Steps, sent
@@ -245,6 +246,16 @@ LATE_OBJECTS_MAX = 3
 """How many times a transaction retakes its locks because the object has only just appeared on a replica."""
 
 
+class InDoubt(OSError):
+    """Nothing was changed, because an earlier change of unknown outcome must be settled first.
+
+    The caller has the object healed, and retries in a transaction that is `settled`.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(errno.ESTALE, os.strerror(errno.ESTALE))
+
+
 @define(eq=False, repr=False)
 class Transaction:
     """The locks and replica state held while an object is changed. Replicas are identified by child index."""
@@ -257,6 +268,8 @@ class Transaction:
     """The objects that carry the changelog: the file, or the directories whose entries change."""
     uses_own_dirty: bool = field(kw_only=True, default=False)
     """Whether the dirty flag goes under `Keys.own_dirty`, which only volgraph reads."""
+    settled: bool = field(kw_only=True, default=False)
+    """Whether the healer has just done what it can to settle earlier changes of unknown outcome."""
 
     gfids: list[Gfid] = field(init=False)
     """The gfids of `marked`."""
@@ -305,7 +318,7 @@ class Transaction:
     pre_op_sent: Answers[Any] | None = field(init=False, default=None)
     """The pre-op replies, if the lock and pre-op were sent before `begin`."""
     _own_dirty_max: int = field(init=False, default=1)
-    """For entry operations: the most dirty counts on a directory that can belong to this client at its pre-op."""
+    """The most dirty counts that can belong to this client at its pre-op. Only a directory can have several."""
     _foreign_dirty: Mapping[int, Changelog] = field(init=False, default={})
     """The changelogs of the replicas whose dirty count exceeds `_own_dirty_max`."""
     _asked: bool = field(init=False, default=False)
@@ -314,6 +327,8 @@ class Transaction:
     """By replica, the object that it did not find when locking. The cause is checked before the pre-op."""
     _unblamed: frozenset[int] = field(init=False)
     """The replicas not blamed for this kind of change when the transaction began, including unclean ones."""
+    _stale_on_disk: frozenset[int] = field(init=False, default=NO_REPLICAS)
+    """The replicas that the pre-op showed to be stale for this kind of change, regardless of the cache."""
     _lacking_bytes: frozenset[int] = field(init=False, default=frozenset())
     """The replicas blamed for data that they missed before this transaction."""
     _returned: frozenset[int] = field(init=False, default=frozenset())
@@ -367,6 +382,11 @@ class Transaction:
         return not self._unblamed or (bool(self.behind) and not self.afr.replicas.quorum.met(self.good & self.live))
 
     @property
+    def was_dirty(self) -> bool:
+        """Whether the pre-op found the dirty flag of another transaction."""
+        return bool(self._foreign_dirty)
+
+    @property
     def in_doubt(self) -> bool:
         """For entry operations: whether good replicas may differ because of another client's unfinished operation.
 
@@ -413,6 +433,13 @@ class Transaction:
             yield from self.begin_compound()
         if not self.pre_op_done and not (yield from self._begin_step_by_step()):
             return False
+        if self._foreign_dirty and self.kind is not Kind.ENTRY and (unsettled := self._unsettled_copies()):
+            if not self.settled:
+                yield from self._post_op(self.marked)
+                self.error = InDoubt()
+                return False
+            if self.kind is Kind.DATA:
+                yield from self._drop_shorter(unsettled)
         if self._returned and (returned := (self._returned & self.live) - self.file_arbiters):
             yield from check_stale_copies(self, returned, self._incomplete)
             unflagged = (returned & self._lacking_bytes & self.live).difference(self._incomplete)
@@ -577,6 +604,9 @@ class Transaction:
             of_good = [failure for failure in self.failures if index[failure.child] in self.good]
             self.error = combined_error(of_good or self.failures)
             return False
+        if not self.good and not self.settled and self.kind is not Kind.ENTRY and self.live - self._stale_on_disk:
+            self.error = InDoubt()  # only the cache rules these copies out, and another client may have healed them
+            return False
         if self._incomplete and not self.good:
             self.error = partial_copy_error(self.afr, self._incomplete)
             return False
@@ -637,7 +667,7 @@ class Transaction:
             return  # it blames nobody, and no other change is in flight
         record = Changelog.read(keys, changelog)
         lacks = [*enumerate(record.pending)]
-        if self.kind is Kind.ENTRY and record.dirty[Kind.ENTRY] > self._own_dirty_max:
+        if record.dirty[self.kind] > self._own_dirty_max:
             self._foreign_dirty = {**self._foreign_dirty, child: record}
         if self.kind is Kind.DATA and record.file_arbiters:
             self._unblamed -= record.file_arbiters
@@ -657,10 +687,33 @@ class Transaction:
                 self.good_in_all -= {other}
                 if counters[self.kind]:
                     self._unblamed -= {other}
+                    self._stale_on_disk |= {other}
                     # If every replica of a directory is blamed, each lacks some entries. All then count as good, and
                     # each entry is decided separately.
                     unblamed = self._unblamed or frozenset(self.live if self.kind is Kind.ENTRY else ())
                     self.good = self.afr.unclean.prefer_trusted(unblamed)
+
+    def _unsettled_copies(self) -> frozenset[int]:
+        """Return the participating copies that may differ although none is blamed.
+
+        Other replicas do not matter: they are blamed for the coming change, and then healed from these.
+        """
+        current = self.afr.unclean.prefer_trusted(self.live - self._stale_on_disk - self.file_arbiters)
+        may_differ = len(current) > 1 and is_unsettled(current, self._foreign_dirty.keys(), self.afr.replicas.quorum)
+        return current if may_differ else NO_REPLICAS
+
+    def _drop_shorter(self, unsettled: frozenset[int]) -> Phases[None]:
+        """Continue only on the longest copies of a file that could not be healed, such as one without a name.
+
+        Those are what a heal would choose. An append at their end would leave a hole in the others.
+        """
+        outcomes = yield self.phase("look", unsettled, partial(self.ask_for_attributes, target=self.marked[0]))
+        sizes = {child: outcome.reply.iatt.size for child, outcome in outcomes.items() if outcome.ok}
+        for child, size in sizes.items():
+            if size < max(sizes.values()):
+                error = ReplicasDiffer(f"{self.afr.name}: a failed write to {self.gfids[0].text} must be healed first")
+                outcomes[child] = Outcome(outcomes[child].child, error=error)
+        self.drop(outcomes)
 
     def _flag_partial(self, children: frozenset[int]) -> Phases[None]:
         """Flag copies that missed data as partial before they take new writes.
