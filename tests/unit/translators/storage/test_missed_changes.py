@@ -2,102 +2,31 @@
 cluster/unify."""
 
 import errno
-import itertools
 import os
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-import attrs
 import pytest
 
-from tests.support.protocol.wired import wired
-from tests.support.storage.bricks import MODES, fails
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Removed, Renamed, Translator, XattropKind
+from tests.support.storage.bricks import fails
+from tests.support.storage.journals import DOWN, KEY_B, KEY_C, KINDS, NEW, OLD, UP, ZERO, B, C, Disk
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Loc, Removed, Renamed, XattropKind
 from volgraph.graph.xdata import MISSED_KEY, PRE_IMAGE_KEY
-from volgraph.testing.conformance.harness import FopBench, at
-from volgraph.translators import Memory, Posix, Unify
+from volgraph.testing.conformance.harness import at
 from volgraph.translators.common.missed_changes import (
     MOVED,
     NOTHING,
-    PAGE_BYTES,
     MissedChange,
     PreImage,
     ours,
     pack,
     page_of,
-    part_of,
-    replica_tag,
     unpack,
 )
-from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = pytest.mark.anyio
 
-KEY_B, KEY_C = "trusted.afr.mirror-b", "trusted.afr.mirror-c"
-B, C = replica_tag(KEY_B), replica_tag(KEY_C)
-"""The copies that miss changes. B comes first in a record."""
-UP, DOWN, ZERO = b"\0\0\0\1" + bytes(8), b"\xff\xff\xff\xff" + bytes(8), bytes(12)
-ENTRY = 512
-"""Bytes; no entry takes so much of a page."""
-OLD, NEW = PreImage(Gfid(b"o" * 16), 5, 7_000_000), PreImage(Gfid(b"n" * 16), 6, 8_000_000)
 
-
-@attrs.define(eq=False)
-class Disk:
-    """The disk or the stores on which a brick of one kind is started, more than once."""
-
-    kind: str
-    folder: Path
-    stores: list[MemoryStore] = attrs.field(factory=lambda: [MemoryStore() for _ in range(3)])
-
-    def node(self) -> Translator:
-        if self.kind in MODES:
-            return Posix("brick", directory=str(self.folder), metadata=self.kind)
-        first, second, names = (Memory(f"brick{at}", store=store) for at, store in enumerate(self.stores))
-        if self.kind == "unify":
-            return Unify("all", [first, second], namespace=names)
-        return wired(first) if self.kind == "served" else first
-
-    @asynccontextmanager
-    async def brick(self) -> AsyncIterator["Hand"]:
-        node = self.node()
-        async with Graph(node) as graph:
-            assert await graph.up(10)
-            yield Hand(node)
-
-
-class Hand(FopBench):
-    """A brick, with the calls that replication makes for its record."""
-
-    async def count(self, gfid: Gfid, values: Mapping[str, bytes], *missed: MissedChange, uid: int = 0) -> None:
-        call = Call(uid=uid, xdata={MISSED_KEY: pack(missed)} if missed else None)
-        await self.top.xattrop(call, Loc(gfid), XattropKind.ADD_ARRAY, values)
-
-    async def pages(self, gfid: Gfid) -> list[bytes]:
-        pages: list[bytes] = []
-        last = None
-        while True:
-            call = Call(xdata={MISSED_KEY: page_of(gfid, last)})
-            page = (await self.top.getxattr(call, ROOT_LOC, MISSED_KEY)).values[MISSED_KEY]
-            if not page:
-                return pages
-            pages.append(page)
-            *_, last = unpack(page)
-
-    async def record(self, gfid: Gfid) -> list[MissedChange]:
-        return [entry for page in await self.pages(gfid) for entry in unpack(page)]
-
-    async def forget(self, gfid: Gfid, *copy: str) -> int:
-        """Forget entries, call by call. Returns the number of calls."""
-        for pieces in itertools.count(1):
-            with suppress(BlockingIOError):  # some entries are left
-                await self.top.removexattr(Call(xdata={MISSED_KEY: part_of(gfid, *copy)}), ROOT_LOC, MISSED_KEY)
-                return pieces
-        raise AssertionError
-
-
-@pytest.fixture(params=["memory", *MODES, "served", "unify"])
+@pytest.fixture(params=KINDS)
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Disk:
     return Disk(request.param, tmp_path)
 
@@ -229,23 +158,6 @@ async def test_any_name_can_be_missed_and_what_is_none_is_passed_over(disk: Disk
         await hand.top.xattrop(Call(xdata={MISSED_KEY: 7}), ROOT_LOC, XattropKind.ADD_ARRAY, {KEY_B: UP})
     async with disk.brick() as hand:
         assert await hand.record(ROOT_GFID) == sound
-
-
-async def test_a_long_record_is_read_in_pages_and_forgotten_for_each_copy(disk: Disk) -> None:
-    wanted = [MissedChange(b"%05d" % number, copy, OLD) for number in range(2100) for copy in (B, C)]
-    async with disk.brick() as hand:
-        await hand.count(ROOT_GFID, {KEY_B: UP, KEY_C: UP}, *wanted)
-        pages = await hand.pages(ROOT_GFID)
-        assert [entry for page in pages for entry in unpack(page)] == wanted
-        assert len(pages) > 2
-        assert max(map(len, pages)) < PAGE_BYTES + ENTRY
-        assert all(len(list(unpack(page))) % 2 == 0 for page in pages), "all that is said of a name is on one page"
-
-        assert await hand.forget(ROOT_GFID, B) > 1, "others wait all that time"
-        assert await hand.record(ROOT_GFID) == [entry for entry in wanted if entry.copy == C]
-        await hand.forget(ROOT_GFID, C)
-        assert await hand.record(ROOT_GFID) == []
-        await hand.forget(ROOT_GFID, C)
 
 
 async def test_a_page_read_after_a_change_has_the_change(disk: Disk) -> None:
