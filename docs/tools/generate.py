@@ -83,7 +83,8 @@ EXIT_CONDITIONS = {
     ),
     "heal": (
         "nothing is left to do",
-        "something is pending, in conflict, failed or offline, or if `--accept` or `--forget` is refused",
+        "something is pending, in conflict, failed or offline, if `--accept` or `--forget` is refused, or if"
+        " `--until-healthy` times out",
     ),
     "reload": ("every process runs the edited spec", "one refused it and keeps its old spec, or none is running"),
     "restore": ("everything was restored", "something was not restored"),

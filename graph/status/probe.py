@@ -58,12 +58,13 @@ async def backlogs(nodes: Iterable[Translator]) -> dict[str, Backlog]:
 
 
 async def probe(nodes: Iterable[Translator]) -> dict[str, Probe]:
-    """Probe all nodes concurrently. Return the results that arrive in time, by node name."""
+    """Probe all nodes concurrently. Return the results by node name, with a notice for each that is late or failed."""
     found = dict[str, Probe]()
 
     async def ask(node: Translator) -> None:
+        found[node.name] = Probe(_no_reply(node))
         problems = tuple(await diagnosis.investigate(node))
-        found[node.name] = Probe(problems)
+        found[node.name] = Probe(problems if node.below else problems + _no_reply(node))
         with suppress(OSError):
             if (healer := implementation_of(node, Healable)) is not None:
                 history, copies = await healer.history(), await healer.conflict_copies()
@@ -78,6 +79,12 @@ async def probe(nodes: Iterable[Translator]) -> dict[str, Probe]:
     return found
 
 
+def _no_reply(node: Translator) -> tuple[Problem, ...]:
+    """Return the notice for a node that is up, and may have problems that it has not reported."""
+    notice = Problem(Code.UNCHECKED, node.name, f"{node.name} has not reported its status", impact=Impact.NOTICE)
+    return (notice,) if node.state is State.UP else ()
+
+
 async def _probe_leaf(leaf: Translator, problems: tuple[Problem, ...]) -> Probe:
     clock = leaf.seams.clock
     began = clock.time_ns()  # not monotonic(): a loop's clock may be frozen within one iteration
@@ -86,6 +93,8 @@ async def _probe_leaf(leaf: Translator, problems: tuple[Problem, ...]) -> Probe:
     if (reply.xdata or {}).get(SUSPECT_KEY):
         problems += (Problem(Code.SUSPECT, leaf.name, f"{leaf.name} was in use when its machine went down"),)
     behind = await status_behind(leaf) if features_of(leaf).native_server else None
+    if behind is None and (remote := implementation_of(leaf, Remote)) is not None and remote.server_heals:
+        problems += _no_reply(leaf)
     try:
         space = await leaf.statfs(Call(), ROOT_LOC)
     except OSError:

@@ -79,7 +79,7 @@ class Code(StrEnum):
     NEW = "new"
     """This process has initialized a cluster on blank bricks, which may be the mount points of unmounted disks."""
     UNCHECKED = "unchecked"
-    """A cluster implements no protocol by which it could report missing or differing files."""
+    """A node did not reply to a probe, or is a cluster that has no way to report missing or differing files."""
 
 
 FLAGS = (Code.SUSPECT, Code.FULL, Code.READ_ONLY)

@@ -50,6 +50,7 @@ from .common import (
     opened,
     path_or_root,
     run,
+    seconds,
     spec_options_of,
     suggesting_similar_path,
     warn_if_new,
@@ -342,6 +343,13 @@ def register(commands: Any) -> None:
         action="store_true",
         help="compare all files of all replicas byte by byte, not only those known to differ",
     )
+    parser.add_argument(
+        "--until-healthy",
+        type=seconds,
+        metavar="SECONDS",
+        help="for a rolling restart: heal and wait until every replica is online, current and used by the running"
+        " clients; after SECONDS, print what is outstanding and exit with status 1",
+    )
     _add_decisions(parser)
     parser.add_argument(
         "--rate",
@@ -358,7 +366,20 @@ def register(commands: Any) -> None:
     )
     parser.add_argument("--format", choices=("text", "json"), default="text", help="output format (default text)")
     add_spec_options(parser)
-    parser.set_defaults(run=lambda args: run(heal, args))
+    parser.set_defaults(run=lambda args: run(heal, args) if args.until_healthy is None else _heal_until_healthy(args))
+
+
+def _heal_until_healthy(args: argparse.Namespace) -> int:
+    from .heal_wait import HealthWait
+
+    where = path_or_root(args.spec)
+    jobs = (args.info, args.verify, args.resolve, args.versions, args.lost, args.accept, args.forget, args.adopt)
+    modifiers = (args.keep, args.discard, args.join, args.anyway, args.list, args.format == "json")
+    if any(jobs) or any(modifiers):
+        raise UsageError("heal --until-healthy can be combined only with --rate")
+    if where.path != "/":
+        raise UsageError("heal --until-healthy covers the whole volume", "name the spec without a path")
+    return HealthWait(args, where.spec).run()
 
 
 def _add_decisions(parser: argparse.ArgumentParser) -> None:

@@ -1,0 +1,274 @@
+"""`heal --until-healthy` with real server processes."""
+
+import shutil
+import signal
+import socket
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+
+import anyio
+import pytest
+
+import volgraph
+from tests.support.commands import VOLGRAPH, command, command_process, shell_environment
+from tests.support.docs import code_blocks
+from tests.support.gluster.volfiles import volume
+from tests.support.waiting import HANG_SECONDS, wait_until
+from volgraph.cli.demo.mirror import differences
+from volgraph.cli.heal_wait import HealthWait
+
+NO_HEALER = {"self-heal-daemon": "off"}
+
+
+class Cluster:
+    """Servers that restart on their ports. Each exports the volume of its own name."""
+
+    def __init__(self, directory, stack):
+        self.directory, self._stack = directory, stack
+        self.ports, self.processes = {}, {}
+
+    def brick(self, name):
+        (self.directory / name).mkdir(exist_ok=True)
+        return volume(name, "storage/posix", {"directory": self.directory / name})
+
+    def client(self, name, options=None):
+        address = {"remote-host": f"127.0.0.1:{self.ports[name]}", "remote-subvolume": name}
+        return volume(name, "protocol/client", address | (options or {}))
+
+    def mirror(self, names, client_options=None, options=NO_HEALER, name="mirror"):
+        clients = "".join(self.client(each, client_options) for each in names)
+        return clients + volume(name, "cluster/afr", options, *names)
+
+    def spec(self, text, name="client"):
+        (self.directory / f"{name}.vol").write_text(text)
+        return str(self.directory / f"{name}.vol")
+
+    def add(self, *names, exported=None):
+        for name in names:
+            reservation = self._stack.enter_context(socket.socket())  # keeps the port while the server is down
+            reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            reservation.bind(("127.0.0.1", 0))
+            self.ports[name] = reservation.getsockname()[1]
+            options = {"listen-port": self.ports[name], f"auth.addr.{name}.allow": "127.0.0.1"}
+            self.spec((exported or self.brick(name)) + volume("server", "protocol/server", options, name), name)
+        self.start(*names)
+
+    def start(self, *names, wait=True):
+        for name in names:
+            self.processes[name] = self.spawn(*VOLGRAPH, "serve", self.directory / f"{name}.vol")
+        for name in names if wait else ():
+            assert self.processes[name].stdout.readline().startswith("serving")
+
+    def spawn(self, *words, stderr=None):
+        process = self._stack.enter_context(subprocess.Popen(words, stdout=subprocess.PIPE, stderr=stderr, text=True))
+        self._stack.callback(process.kill)
+        return process
+
+    def stop(self, name, number=signal.SIGTERM):
+        self.processes[name].send_signal(number)
+        self.processes[name].wait(HANG_SECONDS)
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with ExitStack() as stack:
+        yield Cluster(tmp_path, stack)
+
+
+@pytest.fixture
+def spec(cluster):
+    """A mirror of the servers a, b and c, with one file and no healer."""
+    cluster.add(*"abc")
+    spec = cluster.spec(cluster.mirror("abc"))
+    write(spec, b"old")
+    return spec
+
+
+def write(spec, data):
+    with volgraph.open_sync(spec) as vol:
+        vol.write_bytes("/file", data)
+
+
+def assert_becomes_healthy(spec):
+    done = command_process("heal", "--until-healthy", str(HANG_SECONDS - 10), spec)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.startswith("healthy")
+
+
+def outstanding(spec, *options):
+    """Return the code and node of each problem that the command still waits for at its third check."""
+    check, seen = HealthWait._check, []
+
+    async def check_three_times(self):
+        is_up = await check(self)
+        seen.append({(problem.code, problem.node) for problem in self._outstanding})
+        if len(seen) == 3:
+            raise TimeoutError
+        return is_up
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(HealthWait, "_check", check_three_times)
+        assert command("heal", "--until-healthy", "inf", *options, spec).returncode == 1
+    return seen[2]
+
+
+@contextmanager
+def writing(vol):
+    """Append to a locked log and replace files without a pause. Yield the records, and a wait for ten more."""
+    records, done = [], threading.Event()
+
+    def work():
+        with vol.open("/log", "a") as log, log.lock():
+            while not done.is_set():
+                log.write(record := b"%d\n" % len(records))
+                vol.write_bytes("/new", record)
+                vol.rename("/new", f"/slot{len(records) % 5}")
+                records.append(record)
+
+    def advance():
+        goal = len(records) + 10
+        wait_until(lambda: writer.result() if writer.done() else len(records) >= goal, "more writes")
+
+    with ThreadPoolExecutor() as pool:
+        writer = pool.submit(work)
+        try:
+            advance()
+            yield records, advance
+        finally:
+            done.set()
+        writer.result()
+
+
+@pytest.mark.parametrize(("healer", "number"), [("off", signal.SIGTERM), ("on", signal.SIGKILL)])
+def test_rolling_restart_under_a_writer_loses_no_write_or_lock(cluster, spec, tmp_path, healer, number):
+    with volgraph.open_sync(cluster.mirror("abc", options={"self-heal-daemon": healer})) as vol:  # noqa: SIM117
+        with writing(vol) as (records, advance):
+            for name in "abc":
+                cluster.stop(name, number)
+                advance()
+                missed = b"".join(records)
+                cluster.start(name, wait=False)
+                assert_becomes_healthy(spec)
+                assert (tmp_path / name / "log").read_bytes().startswith(missed)
+            advance()
+
+    assert (tmp_path / "a/log").read_bytes() == b"".join(records)
+    assert {path.read_bytes() for path in tmp_path.glob("a/slot*")} == set(records[-5:])
+    assert differences(tmp_path / "a", tmp_path / "b") == differences(tmp_path / "a", tmp_path / "c") == []
+
+
+def test_waits_for_servers_that_are_not_listening(cluster, spec):
+    cluster.stop("c")
+    assert outstanding(spec) == {("offline", "c")}
+    cluster.stop("b")
+    assert ("offline", "mirror") in outstanding(spec)
+    cluster.start("b", "c", wait=False)
+    assert_becomes_healthy(spec)
+
+
+def test_waits_for_a_client_that_has_not_reconnected(cluster, spec):
+    cluster.stop("c")
+    with volgraph.open_sync(cluster.mirror("abc", {"reconnect-interval": 1000})):
+        cluster.start("c")
+        assert outstanding(spec) == {("not-in-use", "c")}
+    assert_becomes_healthy(spec)
+
+
+@pytest.mark.parametrize("served", [False, True], ids=["nested", "behind-a-server"])
+def test_waits_for_and_heals_an_inner_mirror(cluster, tmp_path, served):
+    cluster.add(*"abc")
+    inner = cluster.mirror("abc", name="inner")
+    if served:
+        cluster.add("inner", exported=inner)
+        inner = cluster.client("inner")
+    spec = cluster.spec(inner + cluster.brick("d") + volume("top", "cluster/afr", NO_HEALER, "inner", "d"))
+    assert_becomes_healthy(spec)
+    write(spec, b"old")
+    cluster.stop("c")
+    write(spec, b"new")
+    assert ("offline", "c") in outstanding(spec)
+
+    cluster.start("c", wait=False)
+    assert_becomes_healthy(spec)
+    assert (tmp_path / "c/file").read_bytes() == b"new"
+
+
+def test_names_a_frozen_server(cluster, spec):
+    cluster.processes["c"].send_signal(signal.SIGSTOP)
+    assert ("offline", "c") in outstanding(spec, "--wait", "1")
+
+
+def test_timeout_ends_a_heal_whose_server_freezes(cluster, spec, tmp_path):
+    cluster.stop("c")
+    write(spec, b"x" * 20_000_000)
+    cluster.start("c")
+    spec = cluster.spec(cluster.mirror("abc", {"ping-timeout": 0}))  # the connection never times out
+    waiter = cluster.spawn(*VOLGRAPH, "heal", "--until-healthy", "10", "--rate", "1MB", spec, stderr=subprocess.PIPE)
+    wait_until(lambda: (tmp_path / "c/file").read_bytes() != b"old", "the heal to begin")
+    cluster.processes["c"].send_signal(signal.SIGSTOP)
+    output, errors = waiter.communicate(timeout=HANG_SECONDS)
+
+    assert (waiter.returncode, output) == (1, "")
+    assert "replica c" in errors
+    cluster.processes["c"].send_signal(signal.SIGCONT)
+    assert_becomes_healthy(spec)
+    assert differences(tmp_path / "a", tmp_path / "c") == []
+
+
+@pytest.fixture
+def local_spec(cluster):
+    spec = cluster.spec(cluster.brick("a") + cluster.brick("b") + volume("mirror", "cluster/afr", NO_HEALER, *"ab"))
+    write(spec, b"old")
+    return spec
+
+
+def test_split_brain_fails_without_waiting_for_the_timeout(local_spec, tmp_path):
+    for name in "ab":
+        (tmp_path / name).rename(tmp_path / "offline")
+        write(local_spec, f"without {name}".encode())
+        (tmp_path / "offline").rename(tmp_path / name)
+
+    done = command_process("heal", "--until-healthy", "inf", local_spec)
+
+    assert done.returncode == 1
+    assert "heal --info" in done.stderr
+    assert [(tmp_path / name / "file").read_text() for name in "ab"] == ["without b", "without a"]
+
+
+def test_the_guides_recipe_stops_at_the_first_failure(local_spec, tmp_path):
+    (recipe,) = (text for _, text in code_blocks("docs/guide/servers.md") if "--until-healthy" in text)
+    restart = "restart() { echo $1 >>restarted; [ $1 = srv1 ] || rm client.vol; }\n"
+    done = subprocess.run(["sh", "-c", restart + recipe], cwd=tmp_path, env=shell_environment(), timeout=HANG_SECONDS)
+    assert (done.returncode, (tmp_path / "restarted").read_text().split()) == (1, ["srv1", "srv2"])
+
+
+def test_blank_disk_is_not_filled(local_spec, tmp_path):
+    shutil.rmtree(tmp_path / "b")
+    (tmp_path / "b").mkdir()
+    assert ("blank", "b") in outstanding(local_spec)
+    assert not (tmp_path / "b/file").exists()
+
+
+def test_probe_that_times_out_does_not_count_as_healthy(local_spec, monkeypatch):
+    monkeypatch.setattr("volgraph.graph.status.diagnosis.PROBE_SECONDS", 0.05)
+    monkeypatch.setattr("volgraph.graph.status.diagnosis.investigate", lambda node: anyio.sleep_forever())
+    assert ("unchecked", "mirror") in outstanding(local_spec)
+
+
+@pytest.mark.parametrize(
+    ("words", "status"),
+    [
+        ("nan client.vol", 2),
+        ("9 client.vol:/file", 2),
+        ("9 --info client.vol", 2),
+        ("9 --format json client.vol", 2),
+        ("inf missing.vol", 1),
+        ("0 client.vol", 1),
+    ],
+)
+def test_unusable_arguments_fail_without_waiting(local_spec, tmp_path, words, status):
+    done = command_process("heal", "--until-healthy", *words.split(), cwd=tmp_path)
+    assert (done.returncode, done.stdout) == (status, "")
+    assert "Traceback" not in done.stderr
