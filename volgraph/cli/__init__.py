@@ -48,7 +48,7 @@ COMMANDS = {
     "drain": Command("rebalance", "move all files of one disk of a cluster/unify to the others"),
     "balance": Command("rebalance", "move files of a cluster/unify from full disks to emptier ones"),
     "eject": Command("eject", "release one disk of a mirror or unify, so that it can be unplugged"),
-    "demo": Command("demo", "demonstrate a mirror that loses a replica during a large copy, and heals"),
+    "demo": Command("demo", "demonstrate a mirror that loses a replica during a copy, and heals"),
     "completion": Command("completion", "print a completion script for bash or zsh"),
 }
 

@@ -260,9 +260,11 @@ def test_an_interrupt_has_status_130_and_no_traceback(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
-def test_a_demo_that_is_told_to_end_leaves_no_process_and_no_folder(tmp_path: Path, number: int) -> None:
+def test_an_interrupted_tour_cleans_up(tmp_path: Path, number: int) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
-    demo = subprocess.Popen([*VOLGRAPH, "demo"], env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    demo = subprocess.Popen(
+        [*VOLGRAPH, "demo", "--all"], env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+    )
     assert demo.stdout is not None
     while not (line := demo.stdout.readline()).startswith(b"   process "):
         assert line
@@ -276,9 +278,11 @@ def test_a_demo_that_is_told_to_end_leaves_no_process_and_no_folder(tmp_path: Pa
         os.kill(server, 0)
 
 
-def test_the_demo_keeps_its_promises_and_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_the_tour_passes_its_checks_and_cleans_up(tmp_path: Path) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
-    demo = subprocess.run([*VOLGRAPH, "demo", "--files", "60"], env=environment, capture_output=True, text=True)
+    demo = subprocess.run(
+        [*VOLGRAPH, "demo", "--all", "--files", "60"], env=environment, capture_output=True, text=True
+    )
 
     assert demo.returncode == 0, demo.stdout + demo.stderr
     assert demo.stdout.splitlines()[-1].startswith("All checks passed.")
@@ -293,10 +297,10 @@ def test_the_demo_keeps_its_promises_and_leaves_nothing_behind(tmp_path: Path) -
 
 
 @contextmanager
-def tree_demo(directory: Path, command: list[str] = VOLGRAPH) -> Iterator[subprocess.Popen[str]]:
+def running_demo(directory: Path, *flags: str, command: list[str] = VOLGRAPH) -> Iterator[subprocess.Popen[str]]:
     """Run the demo in a process group of its own. Afterwards, assert that it has left no process and no file."""
     with subprocess.Popen(
-        [*command, "demo", "--tree", "--files", "50"],
+        [*command, "demo", *flags, "--files", "50"],
         env={**os.environ, "TMPDIR": str(directory)},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -313,8 +317,27 @@ def tree_demo(directory: Path, command: list[str] = VOLGRAPH) -> Iterator[subpro
     assert list(directory.iterdir()) == []
 
 
+def test_the_default_demo_passes_its_checks_in_under_60_lines(tmp_path: Path) -> None:
+    with running_demo(tmp_path) as demo:
+        output, errors = demo.communicate()
+
+    assert (demo.returncode, errors) == (0, ""), output
+    assert len(output.splitlines()) < 60
+    assert re.findall(r"^   (degraded|healthy|ok)\b", output, re.MULTILINE)[-5:] == ["degraded", "healthy", *["ok"] * 3]
+
+
+@pytest.mark.parametrize(("number", "command"), [(signal.SIGTERM, "serve"), (signal.SIGINT, "cp")])
+def test_an_interrupted_default_demo_cleans_up(tmp_path: Path, number: int, command: str) -> None:
+    with running_demo(tmp_path) as demo:
+        assert any(line.startswith(f"   $ volgraph {command}") for line in demo.stdout)
+        demo.send_signal(number)
+        _, errors = demo.communicate()
+
+    assert (demo.returncode, errors) == (128 + number, "")
+
+
 def test_the_tree_demo_heals_all_eight_bricks(tmp_path: Path) -> None:
-    with tree_demo(tmp_path) as demo:
+    with running_demo(tmp_path, "--tree") as demo:
         output, errors = demo.communicate()
 
     assert demo.returncode == 0, output + errors
@@ -328,7 +351,7 @@ def test_the_tree_demo_heals_all_eight_bricks(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("number", "after"), [(signal.SIGTERM, "   process "), (signal.SIGINT, "== Copy")])
 def test_an_interrupted_tree_demo_cleans_up(tmp_path: Path, number: int, after: str) -> None:
-    with tree_demo(tmp_path) as demo:
+    with running_demo(tmp_path, "--tree") as demo:
         assert demo.stdout is not None
         assert any(line.startswith(after) for line in demo.stdout)
         demo.send_signal(number)
@@ -347,7 +370,7 @@ sys.exit(command.main(sys.argv[1:]))
 
 
 def test_a_tree_demo_whose_server_fails_to_start_cleans_up(tmp_path: Path) -> None:
-    with tree_demo(tmp_path, [sys.executable, "-c", BROKEN_INNER_NODES]) as demo:
+    with running_demo(tmp_path, "--tree", command=[sys.executable, "-c", BROKEN_INNER_NODES]) as demo:
         _, errors = demo.communicate()
 
     assert demo.returncode == 1

@@ -1,6 +1,7 @@
 """demo: scripted demonstrations on this machine.
 
-mirror   the default demo, and the helpers that all demos share
+outage   the default demo: a mirror loses a server, and heals
+mirror   `--all`: the full tour, and the helpers that all demos share
 tree     `--tree`: replicas in a tree of servers
 unify    `--unify`: three disks as one directory tree
 offsite  `--offsite`: a mirror that is restored from its off-site copy
@@ -16,6 +17,8 @@ from ..common import add_command, run
 from .gluster import demo_gluster
 from .mirror import FILES_MAX, FILES_MIN, demo
 from .offsite import demo_offsite
+from .outage import FILES_MAX as OUTAGE_FILES_MAX
+from .outage import demo_outage
 from .tree import FILES_MAX as TREE_FILES_MAX
 from .tree import demo_tree
 from .unify import demo_unify
@@ -25,18 +28,23 @@ def register(commands: Any) -> None:
     parser = add_command(
         commands,
         "demo",
-        "The demo copies files into a mirror of a local directory and a served one, kills the server"
-        " halfway, and heals. It then edits a brick out of band and resolves the conflict, and restores a"
-        " deleted file from a trash. It mounts the mirror if FUSE is available, and adds a third replica"
-        " under a running writer."
+        "The demo creates a mirror of three servers on this machine, copies files into it, and kills one server"
+        " halfway. It carries on, restarts the server, heals, and compares every disk with the originals."
         " It runs in a temporary directory, and a lower --files shortens it.",
     )
     parser.add_argument(
         "--files",
         type=_files,
-        help=f"the maximum number of files to copy (default {FILES_MAX}; {TREE_FILES_MAX} with --tree)",
+        help=f"the maximum number of files to copy (default {OUTAGE_FILES_MAX}; {FILES_MAX} with --all;"
+        f" {TREE_FILES_MAX} with --tree)",
     )
     which = parser.add_mutually_exclusive_group()
+    which.add_argument(
+        "--all",
+        action="store_true",
+        help="show the full tour of a mirror, which takes minutes: an outage, out-of-band edits, a conflict, a trash,"
+        " a mount if FUSE is available, and a replica that is added under a running writer",
+    )
     which.add_argument(
         "--tree",
         action="store_true",
@@ -73,8 +81,10 @@ def _run(args: Namespace) -> int:
         status = run(demo_offsite)
     elif args.unify:
         status = run(demo_unify)
-    else:
+    elif args.all:
         status = run(demo, args.files or FILES_MAX)
+    else:
+        status = run(demo_outage, args.files or OUTAGE_FILES_MAX)
     return status
 
 

@@ -1,4 +1,4 @@
-"""`volgraph demo`: a mirror of a local directory and one served by another process.
+"""`volgraph demo --all`: a mirror of a local directory and one served by another process.
 
 The demo kills the server during a copy and heals it, then edits a file out of band and resolves the conflict. It
 restores a deleted file from a trash. Next `volgraph keep` maintains the mirror while others use it. The mirror is
