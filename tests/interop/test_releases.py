@@ -9,6 +9,8 @@ import fnmatch
 import json
 import os
 import re
+import runpy
+import shutil
 import stat
 import subprocess
 import sys
@@ -19,6 +21,7 @@ from importlib import import_module, metadata
 from itertools import product
 from types import SimpleNamespace
 
+import anyio
 import pytest
 
 import volgraph
@@ -27,10 +30,10 @@ from tests.support.gluster.our_server import our_server
 from tests.support.gluster.volfiles import volume
 from tests.support.releases import surface
 from tests.support.releases.checkouts import COMMITS, CURRENT, extract
-from tests.support.releases.client import CRASH_STATUS
-from volgraph.graph import Types, options_of
+from tests.support.releases.client import CRASH_STATUS, FSSPEC_BRICK
+from volgraph.graph import ROOT_GFID, Call, Loc, Types, options_of
 
-FIRST, SECOND = COMMITS
+FIRST, SECOND, THIRD = COMMITS
 
 
 @pytest.fixture(scope="module")
@@ -146,8 +149,8 @@ def test_every_entry_point_is_installed(release):
             assert installed[group, name].load()
 
 
-def test_the_version_differs_from_the_first_release(run):
-    assert run("--version")[1].split() > ["volgraph", FIRST]
+def test_the_version_is_newer_than_every_release(run):
+    assert run("--version")[1].split() > ["volgraph", max(COMMITS)]
 
 
 # --- stored bricks ---------------------------------------------------------------------------------------------------
@@ -267,12 +270,16 @@ MIRRORED = {
         MIRROR, volumes=MIRROR.volumes + volume("top", "cluster/distribute", {}, "mirror"), rivals="", versions=(FIRST,)
     ),
     "distribute": Layout(
-        PAIRS + volume("top", "cluster/distribute", {}, "left", "right"), ("ac", "bd"), "bd", "ac", versions=(SECOND,)
+        PAIRS + volume("top", "cluster/distribute", {}, "left", "right"),
+        ("ac", "bd"),
+        "bd",
+        "ac",
+        versions=(SECOND, THIRD),
     ),
     "shard": replace(
         MIRROR,
         volumes=MIRROR.volumes + volume("top", "features/shard", {"shard-block-size": "4MB"}, "mirror"),
-        versions=(SECOND,),
+        versions=(SECOND, THIRD),
     ),
 }
 POOLS = {"unify": POOL, "unify-over-afr": replace(POOL_OF_MIRRORS, offline="cd")}
@@ -320,8 +327,8 @@ def assert_same_files(found, expected):
     assert [name for name in expected if found[name] != expected[name]] == []
 
 
-def assert_has_the_changes(spec):
-    with volgraph.open_sync(spec) as vol:
+def assert_has_the_changes(spec, **options):
+    with volgraph.open_sync(spec, **options) as vol:
         assert_same_files(files_in_volume(vol), NEW_FILES)
         assert stat.S_IMODE(vol.stat("/t/empty").st_mode) == 0o600
         assert vol.getxattr("/t/empty", "user.colour") == b"green"
@@ -469,9 +476,10 @@ def key_paths(value, prefix=""):
 
 
 @pytest.mark.parametrize(("command", "status"), [("status", 0), ("heal --info", 1)])
-def test_json_output_keeps_its_keys(releases, command, status, tmp_path):
+@pytest.mark.parametrize("version", [SECOND, THIRD])
+def test_json_output_keeps_its_keys(release, command, status, tmp_path):
     """0.1.0 prints no JSON."""
-    release, spec = releases(SECOND), MIRROR.create(tmp_path, "sidecar")
+    spec = MIRROR.create(tmp_path, "sidecar")
     release.play(
         session(spec, writes({"both": b"old", "one": b"old"})),
         session(spec, writes({"both": b"on a", "one": b"new"}), "b"),
@@ -481,6 +489,135 @@ def test_json_output_keeps_its_keys(releases, command, status, tmp_path):
     old, new = (key_paths(json.loads(each.command(*arguments, status=status))) for each in (release, CURRENT))
     assert len(old) > 10
     assert old - new == set()
+
+
+# --- cipher, trash, path store, off-site copy and stamps: since the third release -------------------------------------
+
+since_third = pytest.mark.parametrize("version", [THIRD])
+MTIME = 1_000_000_000
+LINKS = [
+    ("makedirs", "/links/empty"),
+    ("write_bytes", "/links/file", b"linked"),
+    ("truncate", "/links/file", 200_000),
+    ("utime", "/links/file", [MTIME, MTIME]),
+    ("link", "/links/file", "/links/hard"),
+    ("symlink", "file", "/links/soft"),
+    ("write_bytes", b"/links/\xff", b"not UTF-8"),
+]
+BEFORE, AFTER = writes(OLD_FILES) + LINKS, CREATIONS + UPDATES + REMOVALS
+
+
+def assert_whole(spec, **options):
+    """The volume has the result of `BEFORE` and `AFTER`."""
+    assert_has_the_changes(spec, **options)
+    with volgraph.open_sync(spec, **options) as vol:
+        assert vol.listdir("/links/empty") == []
+        assert vol.read_bytes("/links/hard") == b"linked".ljust(200_000, b"\0")
+        assert vol.stat("/links/hard").st_ino == vol.stat("/links/file").st_ino
+        assert vol.stat("/links/file").st_mtime == MTIME
+        assert vol.readlink("/links/soft") == "file"
+        assert vol.read_bytes(b"/links/\xff") == b"not UTF-8"
+
+
+def secret(release, directory, option):
+    """Create the file for `key-file` or `passphrase-file`, and return the option."""
+    path = directory / "secret"
+    if option == "key-file":
+        release.command("keygen", path)
+    else:
+        path.touch(0o600)
+        path.write_text("a passphrase for the release tests\n")
+    return {option: path}
+
+
+def above_mirror(directory, type_name, options, others=""):
+    volumes = MIRROR.volumes + others + volume("top", type_name, options, "mirror")
+    return replace(MIRROR, volumes=volumes).create(directory, "sidecar")
+
+
+@since_third
+@pytest.mark.parametrize(("place", "option"), [("above", "key-file"), ("replica", "passphrase-file")])
+def test_an_encrypted_volume_is_read_healed_and_written(release, place, option, tmp_path, run):
+    key = secret(release, tmp_path, option)
+    if place == "above":
+        spec = above_mirror(tmp_path, "features/cipher", key)
+    else:
+        volumes = volume("encrypted", "features/cipher", key, "a") + afr("mirror", "encrypted", "b")
+        spec = replace(MIRROR, volumes=volumes).create(tmp_path, "sidecar")
+    release.play(session(spec, BEFORE), session(spec, AFTER, "b"))
+    assert b"new bytes" not in files_on_bricks(tmp_path, "a")["a b/é1"]
+
+    assert_whole(spec)
+    succeed(run, "heal", "--verify", spec)
+    (tmp_path / "a").rename(tmp_path / "offline")
+    assert_whole(spec)
+    (tmp_path / "offline").rename(tmp_path / "a")
+
+    CURRENT.play(session(spec, [("truncate", "/t/a b/é1", 3)], "b"))
+    assert release.command("cat", f"{spec}:/t/a b/é1") == "new"
+
+
+@since_third
+def test_items_in_the_trash_are_listed_and_restored(release, tmp_path):
+    spec = above_mirror(tmp_path, "features/trash", {})
+    release.play(session(spec, BEFORE), session(spec, AFTER))
+    expected = expanded({name: OLD_FILES[name] for name in (*REMOVED, *REPLACED, *OVERWRITTEN)})
+
+    assert_whole(spec)
+    with volgraph.open_sync(spec) as vol:
+        assert {item.path for item in vol.list_trash("/t")} >= {f"/t/{name}" for name in expected}
+        vol.rename("/t", "/current")
+        vol.restore_trash("/t")
+        assert_same_files(files_in_volume(vol), expected)
+
+
+@since_third
+def test_a_path_store_opens_with_the_released_plugin_and_heals_its_peer(release, tmp_path):
+    store = volume("store", "storage/fsspec", {"url": f"file://{tmp_path}/store"})
+    spec = Layout(store + afr("mirror", "store", "b"), ("b",), "b").create(tmp_path, "sidecar")
+    release.play(session(spec, BEFORE), session(spec, AFTER, "b"))
+    types = {"storage/fsspec": runpy.run_path(str(release.directory / FSSPEC_BRICK))["FsspecBrick"]}
+
+    assert_whole(spec, types=types, top="store")
+    with volgraph.open_sync(spec, types=types) as vol:
+        assert vol.heal().clean
+    assert_whole(spec, types=types, top="b")
+
+
+@since_third
+@pytest.mark.parametrize("option", [None, "key-file", "passphrase-file"])
+def test_an_offsite_copy_is_continued_and_restored(release, option, tmp_path, run):
+    (tmp_path / "far").mkdir()
+    far = volume("far", "storage/posix", {"directory": tmp_path / "far"})
+    key = secret(release, tmp_path, option) if option else {}
+    spec = above_mirror(tmp_path, "features/follow", {"target": "far", **key}, far)
+    release.play(session(spec, [*BEFORE, ("heal",), *AFTER, ("heal",)]))
+    assert (tmp_path / "far/t/long").exists() == (option is None)
+
+    succeed(run, "cp", spec, f"{spec}:/later")
+    sent = json.loads(CURRENT.command("heal", "--format", "json", spec))["healed"]
+    assert [item["path"] for item in sent] == ["/later"], "the release's objects are not sent again"
+
+    for name in "ab":
+        shutil.rmtree(tmp_path / name)
+        (tmp_path / name).mkdir()
+    succeed(run, "restore", spec)
+    assert_whole(spec)
+    assert CURRENT.command("cat", f"{spec}:/later") == spec.read_text()
+
+
+@each_layout({"afr": replace(MIRROR, versions=(THIRD,))}, both_formats=["afr"])
+def test_stamps_distinguish_mirror_writes_from_out_of_band_edits(release, layout, metadata, tmp_path):
+    spec = layout.create(tmp_path, metadata)
+    release.play(session(spec, [("write_bytes", path, b"old") for path in ("/written", "/edited")]))
+    (tmp_path / "a/edited").write_bytes(b"out of band")
+
+    async def drift(name):
+        async with volgraph.open(spec) as vol:
+            call = Call().with_xdata({"volgraph.drift": 1})
+            return (await vol.graph.node("a").lookup(call, Loc(parent=ROOT_GFID, name=name))).xdata["volgraph.drift"]
+
+    assert (anyio.run(drift, b"written"), anyio.run(drift, b"edited")) == (b"no", b"yes")
 
 
 # --- the control socket ----------------------------------------------------------------------------------------------
@@ -497,10 +634,11 @@ def owned_by(checkout, spec):
         yield
 
 
-@pytest.fixture(params=["old owner", "old client"])
+@pytest.fixture(params=list(product([SECOND, THIRD], ["old owner", "old client"])), ids="-".join)
 def owner_and_client(request, releases):
     """0.1.0 has no control socket."""
-    return (releases(SECOND), CURRENT)[:: 1 if request.param == "old owner" else -1]
+    version, role = request.param
+    return (releases(version), CURRENT)[:: 1 if role == "old owner" else -1]
 
 
 def test_a_mirror_is_managed_through_an_owner_of_another_version(owner_and_client, tmp_path):
@@ -539,7 +677,7 @@ def served_mirror(directory, *servers):
     ("version", "old"),
     soak_except(
         product(COMMITS, ["a", "b", "a b", "client", "a client"]),
-        ci=[(FIRST, "a"), (FIRST, "b"), (FIRST, "client"), (SECOND, "a b"), (SECOND, "client")],
+        ci=[(FIRST, "a"), (FIRST, "b"), (FIRST, "client"), *product([SECOND, THIRD], ["a b", "client"])],
     ),
 )
 def test_a_server_that_was_offline_is_healed_in_a_mixed_mirror(release, old, tmp_path, run):
@@ -558,6 +696,7 @@ def test_a_server_that_was_offline_is_healed_in_a_mixed_mirror(release, old, tmp
 
             assert_has_the_changes(spec)
             assert_clean(run, spec, "ab")
+            CURRENT.command("heal", "--until-healthy", 60, spec)
             reported = re.findall(r"(\w+) is served by the first release", succeed(run, "status", spec))
 
     assert reported == [name for name, server in zip("ab", (a, b), strict=True) if server.version == FIRST]

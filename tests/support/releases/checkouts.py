@@ -11,7 +11,8 @@ import pytest
 
 from tests.support.paths import ROOT
 
-COMMITS = {"0.1.0": "c4fd224", "0.2.0": "53cf0147"}
+COMMITS = {"0.1.0": "c4fd224", "0.2.0": "53cf0147", "0.2.0+1f7b6c73": "1f7b6c73"}
+"""By version. The third release also reports 0.2.0, so a local version label distinguishes it here."""
 SCRIPTS = Path(__file__).parent
 
 
@@ -51,7 +52,8 @@ CURRENT = Checkout("current", ROOT)
 
 def extract(version, directory):
     """Extract a release into `directory`. Skip the test if the git history lacks it."""
-    archive = ["git", "archive", COMMITS[version], "pyproject.toml", "volgraph", "graph", "translators", "volspec"]
+    paths = ["pyproject.toml", "volgraph", "graph", "translators", "volspec", "examples"]
+    archive = ["git", "archive", COMMITS[version], *paths]
     try:
         packed = subprocess.run(archive, cwd=ROOT, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):

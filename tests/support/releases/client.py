@@ -3,15 +3,19 @@
 The argument is a Python literal: a sequence of sessions `(spec, offline, calls)`. Each session moves the `offline`
 brick directories aside, opens the volume, makes the calls and closes it. A call is the name of a `VolumeSync` method
 and its arguments. An argument `(pattern, count)` stands for `pattern * count`.
+
+If the release has the example `FsspecBrick`, specs can use it as `storage/fsspec`.
 """
 
 import ast
 import os
+import runpy
 import sys
 
 import volgraph
 
 CRASH_STATUS = 9
+FSSPEC_BRICK = "examples/fsspec_brick.py"
 
 
 class CrashOnRename(volgraph.Translator):
@@ -22,10 +26,13 @@ class CrashOnRename(volgraph.Translator):
 
 
 def main():
+    types = {"debug/crash-on-rename": CrashOnRename}
+    if os.path.exists(FSSPEC_BRICK):
+        types["storage/fsspec"] = runpy.run_path(FSSPEC_BRICK)["FsspecBrick"]
     for spec, offline, calls in ast.literal_eval(sys.argv[1]):
         for directory in offline:
             os.rename(directory, f"{directory}.offline")
-        with volgraph.open_sync(spec, types={"debug/crash-on-rename": CrashOnRename}) as vol:
+        with volgraph.open_sync(spec, types=types) as vol:
             for method, *arguments in calls:
                 getattr(vol, method)(*(each[0] * each[1] if isinstance(each, tuple) else each for each in arguments))
         for directory in offline:

@@ -7,12 +7,15 @@ import io
 import json
 import re
 from importlib import import_module
+from importlib.util import find_spec
 
 import volgraph
 from volgraph.command import main
 from volgraph.graph import Types, options_of
 
 MODULES = ("volgraph", "volgraph.graph", "volgraph.testing", "volgraph.translators", "volgraph.volspec")
+if find_spec("volgraph.translators.base"):  # these are public since the third release
+    MODULES += ("volgraph.admin", "volgraph.graph.status", "volgraph.translators.base")
 
 TRANSLATOR_PACKAGES = tuple(
     f"volgraph.translators.{name}" for name in ("cluster.afr", "cluster.unify", "storage.memory", "storage.posix")
