@@ -481,6 +481,11 @@ class Remote(ABC):
         return None
 
     @property
+    def session_in_doubt(self) -> bool:
+        """Whether this process has stalled, and the node has neither confirmed its session since nor replaced it."""
+        return False
+
+    @property
     def server_heals(self) -> bool | None:
         """Whether the server has anything to heal on a request by `HEAL_KEY`. None if it is too old to be asked."""
         return False

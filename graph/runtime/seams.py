@@ -159,7 +159,10 @@ class Clock:
 def monotonic_here(clock: Clock) -> Callable[[], float]:
     """Return `clock.monotonic` bound to the current event loop, which saves a system call per use."""
     loop = running_loop()
-    return loop.time if loop is not None and type(clock) is Clock else clock.monotonic
+    if loop is None or type(clock) is not Clock:
+        return clock.monotonic
+    # uvloop reads the same clock, but only once per iteration, so its time stands still while the loop is blocked.
+    return time.monotonic if type(loop).__module__ == "uvloop" else loop.time
 
 
 class Blocking(Protocol):

@@ -176,10 +176,16 @@ class ControlServer(Server):
     def above(cls, graph: Graph) -> ControlServer:
         server = cls("door", [exported_volume(graph.top)])
         server.mirrors, server._origin = find_all(graph.nodes, Handover), graph.origin
+        server._inherit_lock_grace(graph)
         graph.put_above(server)
         server.process_uuid = graph.seams.new_gfid().text
         server.start_daemons()
         return server
+
+    def _inherit_lock_grace(self, graph: Graph) -> None:
+        """Give local processes the same grace as the clients of the graph's own server."""
+        if isinstance(graph.top, Server):
+            self.lock_grace = graph.top.lock_grace
 
     def front_of(self, volume: Translator) -> Translator:
         """Only the clients of the whole volume stay attached during a reload. The readers of a part reconnect."""
@@ -192,6 +198,7 @@ class ControlServer(Server):
         graph = self.graph
         assert isinstance(graph, Graph)
         self.children, self.mirrors = (exported_volume(graph.top),), find_all(graph.nodes, Handover)
+        self._inherit_lock_grace(graph)
         if self._origin is not graph.origin:
             self._origin, fingerprint = graph.origin, json.dumps(described(self.child)).encode()
             for session in self._sessions:

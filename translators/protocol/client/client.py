@@ -243,6 +243,8 @@ class Client(Translator, Remote, Diagnosable, LockKeeper):
     """The most recent connection or connection attempt."""
     _was_admitted: bool = attrs.field(init=False, default=False)
     """True if this client has attached before, which shows that the port is correct."""
+    _resuming_until: float = attrs.field(init=False, default=-math.inf)
+    """While a session that was lost in a stall is being replaced: when callers stop waiting for that."""
     _accepts_contents: bool = attrs.field(init=False, default=False)
     """Whether the server accepted `mknod` with inline contents at the last attach."""
 
@@ -329,6 +331,7 @@ class Client(Translator, Remote, Diagnosable, LockKeeper):
                 await self._connect_once()
                 refused_pause = 0.0
             except (OSError, ProtocolError) as error:
+                self._resuming_until = -math.inf
                 self._go_down(self._classify(error), reason_of(error))
                 if isinstance(error, TimeoutError) and not self._uses_short_timeout:
                     note_silence(self, silent=True)
@@ -338,7 +341,7 @@ class Client(Translator, Remote, Diagnosable, LockKeeper):
             self._attempts += 1
             if self.graph.options.wait_for_servers or candidate.failure is not previous:
                 self.graph.node_changed()
-            if self.state is State.UNKNOWN:
+            if self.state is State.UNKNOWN or self.session_in_doubt:
                 pause = 0.0
             elif self.graph.options.wait_for_servers and candidate.may_start:
                 pause = min(pause, AGAIN_SECONDS)
@@ -474,6 +477,8 @@ class Client(Translator, Remote, Diagnosable, LockKeeper):
                 failure = Failure.VOLUME_DOWN
             else:
                 failure = Failure.UNREACHABLE
+            lost_in_stall = calls.in_doubt and failure is Failure.UNREACHABLE
+            self._resuming_until = self.seams.clock.monotonic() + self._lease if lost_in_stall else -math.inf
             self._attached = None
             self._reopened = False
             self._fds.disconnected()
@@ -481,6 +486,12 @@ class Client(Translator, Remote, Diagnosable, LockKeeper):
             self._go_down(failure, reason)
             if self._changes_wanted:
                 self.rise(ObjectsChanged(self))
+
+    @property
+    def session_in_doubt(self) -> bool:
+        if self._attached is not None and self._attached.in_doubt:
+            return True
+        return self.seams.clock.monotonic() < self._resuming_until and not (self._reopened and _settled_above(self))
 
     def _subscribe_to_changes(self) -> None:
         """Subscribe to change notifications, and invalidate everything, because earlier changes are unknown."""
@@ -938,3 +949,8 @@ class Client(Translator, Remote, Diagnosable, LockKeeper):
         if self._ready is None:
             raise fail(errno.ENOTCONN, f"{self.name}: {self.down_reason}")
         return Volfile(await ask_for_spec(self._ready, key))
+
+
+def _settled_above(node: Translator) -> bool:
+    """Return whether all ancestors of a node have finished checking their children."""
+    return all(parent.settled and _settled_above(parent) for parent in node.parents)

@@ -133,6 +133,8 @@ class Calls:
         """If `watch` has not run again by this time, the process was suspended or its event loop was blocked."""
         self._excused_at = -FOREVER
         """When the server's silence was last discounted because of such a stall."""
+        self._confirmation: Pending | None = None
+        """The ping that was sent after the last stall. Its reply shows that the lease has been renewed."""
         self.error: OSError | None = None
         """The transport's error, if one has ended the connection."""
         self.ping_timed_out = False
@@ -341,7 +343,10 @@ class Calls:
 
     def ping(self) -> None:
         if not self.ended.settled:
-            self.ask(rpc.DUMP_PROGRAM, rpc.DUMP_VERSION, handshake.PING, b"", _ignore)
+            self._ping()
+
+    def _ping(self) -> Pending:
+        return self.ask(rpc.DUMP_PROGRAM, rpc.DUMP_VERSION, handshake.PING, b"", _ignore)
 
     def request_changes(self) -> None:
         """Subscribe to notifications of the changes that other clients make."""
@@ -380,10 +385,20 @@ class Calls:
             self._stalled_after = self._now() + (seconds or 0) + self._lease / 4
             with anyio.move_on_after(seconds):
                 await self.ended
-            # The server could not be heard during a stall. Excuse each silence only once, to still detect a dead one.
-            if self._now() > self._stalled_after and self._silent_since() != self._excused_at:
-                self._heard_at = self._excused_at = self._now()
+            if self._now() > self._stalled_after and not self.ended.settled:
+                self._after_stall()
             self._check_time_limits()
+
+    def _after_stall(self) -> None:
+        # The server could not be heard meanwhile. Each silence is excused only once, so a dead server still times out.
+        if self._silent_since() != self._excused_at:
+            self._heard_at = self._excused_at = self._now()
+        self._confirmation = self._ping()
+
+    @property
+    def in_doubt(self) -> bool:
+        """Whether this process has stalled, so that the server may have ended the session."""
+        return self._now() > self._stalled_after or (self._confirmation is not None and not self._confirmation.settled)
 
     @property
     def silent_seconds(self) -> float:
@@ -400,7 +415,7 @@ class Calls:
     def _seconds_to_next_check(self) -> float | None:
         """Return the seconds until the earliest deadline of any in-flight call, or of a call sent right now."""
         now = self._now()
-        due = [now + limit for limit in (self._ping_timeout / 2, self._frame_timeout) if limit]
+        due = [now + limit for limit in (self._ping_timeout / 2, self._lease / 2, self._frame_timeout) if limit]
         since = self._silent_since()
         due.append(since + self._ping_timeout / (1 if self._pinged_at >= since else 2))
         oldest = next((pending for pending in self._calls.values() if not pending.waits_for_lock), None)

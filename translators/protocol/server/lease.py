@@ -42,7 +42,6 @@ class Holder(Protocol):
 
     @property
     def lock_grace(self) -> float: ...
-    @property
     def is_throttled(self) -> bool: ...
     def probe(self) -> None: ...
     def expire(self, silent_seconds: float) -> None: ...
@@ -79,7 +78,7 @@ class Lease:
             await self.clock.sleep(tick)
             if session.ended or not any(keeper.has_locks(session.client) for keeper in _keepers(self.volume)):
                 break
-            if session.is_throttled:
+            if session.is_throttled():
                 self.renew()
             elif self._ignored_seconds is not None:
                 self._ignored_seconds += tick

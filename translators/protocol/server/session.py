@@ -116,6 +116,8 @@ class Session:
         self._partial_since: float | None = None
         """When the currently incomplete record began to arrive."""
         self._lease: Lease | None = None
+        self._unsent = 0
+        """The connection's unsent byte count at the last `is_throttled`."""
         self._old_lease_seconds = handshake.NO_LIMIT
         """The lease of an inner server that runs an earlier release."""
         self._probed_seconds = 0.0
@@ -410,10 +412,11 @@ class Session:
     def lock_grace(self) -> float:
         return self._server.lock_grace or math.inf
 
-    @property
     def is_throttled(self) -> bool:
-        """Whether the server is not listening to the client, for another reason than the client's unread replies."""
-        return self._stopping or not (self._reading or self.connection.unsent)
+        """Return whether the server has stopped listening to a client that still reads its replies."""
+        before, self._unsent = self._unsent, self.connection.unsent
+        reads_replies = not self._unsent or self._unsent < before
+        return self._stopping or (not self._reading and reads_replies)
 
     def probe(self) -> None:
         self._call_back(handshake.PROBE, b"")

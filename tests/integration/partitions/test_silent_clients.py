@@ -1,0 +1,87 @@
+"""Clients that are suspended or busy, over real sockets."""
+
+import os
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+import volgraph
+from tests.support.partitions.cluster import Cluster, mirror_spec
+from tests.support.sharing.scene import program, write_mirror_spec
+from tests.support.waiting import HANG_SECONDS
+
+LEASE = 2
+BEYOND_LEASE = 2 * LEASE
+EAGER = "post-op-delay-secs 60"
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with Cluster(tmp_path, lock_grace=LEASE) as cluster:
+        yield cluster
+
+
+@contextmanager
+def suspended(process):
+    process.send_signal(signal.SIGSTOP)
+    try:
+        assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
+        yield
+    finally:
+        process.send_signal(signal.SIGCONT)
+
+
+def append_locked(vol, data):
+    with vol.open("/log", "ab") as file, file.lock():
+        file.write(data)
+        file.flush()
+
+
+def test_suspended_client_does_not_block_a_directory(cluster):
+    vol = cluster.client()
+    with ThreadPoolExecutor() as pool, program(mirror_spec(cluster.ports, EAGER, ping=LEASE)) as other:
+        other.tell("vol.write_bytes('/one', b'1')")
+        with suspended(other.process):
+            pool.submit(vol.write_bytes, "/two", b"2").result(HANG_SECONDS)
+    assert (vol.read_bytes("/one"), vol.read_bytes("/two")) == (b"1", b"2")
+
+
+def test_busy_sync_program_keeps_a_wanted_lock(cluster):
+    busy, other = cluster.client(ping=LEASE), cluster.client()
+    with ThreadPoolExecutor() as pool, busy.open("/log", "ab") as file, file.lock():
+        waiter = pool.submit(append_locked, other, b"second")
+        deadline = time.monotonic() + BEYOND_LEASE
+        while time.monotonic() < deadline:
+            sum(range(1000))
+        file.write(b"first ")
+        file.flush()
+    waiter.result()
+    assert other.read_bytes("/log") == b"first second"
+
+
+@pytest.mark.anyio
+async def test_blocked_event_loop_keeps_unwanted_locks_and_calls_in_flight(cluster):
+    spec = mirror_spec(cluster.ports, EAGER, ping=LEASE)
+    async with volgraph.open(spec, wait=HANG_SECONDS) as vol, vol.open("/log", "ab") as file, file.lock():
+        await file.write(b"1")
+        in_flight = vol.graph.tasks.start(file.write(b"2"))
+        time.sleep(BEYOND_LEASE)  # noqa: ASYNC251
+        await in_flight
+        await file.write(b"3")
+        assert await vol.read_bytes("/log") == b"123"
+
+
+def test_suspended_process_loses_its_wanted_lock_on_a_shared_volume(tmp_path):
+    spec = write_mirror_spec(tmp_path)
+    shorten_lease = "from volgraph.translators.protocol.client import client; client.LEASE_SECONDS = 1"
+    with ThreadPoolExecutor() as pool, volgraph.open_sync(spec) as owner, program(spec, shorten_lease) as other:
+        (control_server,) = owner.graph.top.parents
+        control_server.lock_grace = 1
+        other.tell("(lock := (file := vol.open('/log', 'ab')).lock()).__enter__()")
+        with suspended(other.process):
+            pool.submit(append_locked, owner, b"owner").result(HANG_SECONDS)
+        assert other.tell("vol.read_bytes('/log')") == "b'owner'"
+        other.kill()
