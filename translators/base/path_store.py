@@ -51,6 +51,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.admin import Diagnosable
 from volgraph.graph.options import duration, size
+from volgraph.graph.running import CHANGING_FOPS, RunningChanges
 from volgraph.graph.status import Code, Impact, Problem
 from volgraph.graph.types import STAT_FIELDS
 from volgraph.graph.xdata import CONTENT_KEY
@@ -668,6 +669,7 @@ class PathStore(Translator, Diagnosable):
         init=False, factory=dict, repr=False
     )
     """The fops that have no reply yet, in order of arrival."""
+    _running_changes: RunningChanges = attrs.field(init=False, factory=RunningChanges, repr=False)
     _store_lock: anyio.Lock = attrs.field(init=False, factory=anyio.Lock, repr=False)
     _monitoring: bool = attrs.field(init=False, default=False, repr=False)
 
@@ -774,20 +776,24 @@ class PathStore(Translator, Diagnosable):
         if self.state is not State.UP:
             raise fail(errno.ENOTCONN, self.name)
         if FOPS[fop.__name__] is FopKind.LOCK:
-            locking: Awaitable[R] = getattr(self._memory, fop.__name__)(*args, **kwargs)
-            return locking
+            return self._running_changes.wind(getattr(self._memory, fop.__name__), *args, **kwargs)
         reply: ReplyFuture[R] = ReplyFuture()
         self._queue[reply] = partial(self._execute, fop.__name__, args, kwargs)
+        if fop.__name__ in CHANGING_FOPS:
+            self._running_changes.track(reply, (*args, *kwargs.values()))
         self._wake()
         return reply
 
     def release(self, fd: Fd) -> None:
+        self._running_changes.after_object(fd.gfid, partial(self._release_now, fd))
+
+    def _release_now(self, fd: Fd) -> None:
         self._memory.release(fd)
         if self._save_at_close(fd):
             self._wake()
 
     def disconnect(self, client: str) -> None:
-        self._memory.disconnect(client)
+        self._running_changes.after_client(client, partial(self._memory.disconnect, client))
 
     def _save_at_close(self, fd: Fd) -> bool:
         """Make the file due if it has unsaved contents, and return whether it has."""

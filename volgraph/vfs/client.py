@@ -21,6 +21,7 @@ from volgraph.graph import Call, Fd, Graph, ReadyReply, ReplyFuture, State, Tran
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Attached, LocalDisk, find, find_all
 from volgraph.graph.errors import ReplicasDiffer, with_errno
+from volgraph.graph.running import RunningChanges
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.runtime.seams import monotonic_here
 from volgraph.graph.status.text import remedies_of, with_remedies
@@ -73,6 +74,10 @@ class Caller:
     """The open files. `forget` is called when one is garbage-collected."""
     leaked: deque[tuple[Call, Fd]] = field(init=False, factory=deque)
     """The fds of files that were collected while open, each with the call that owns its locks."""
+    locking: set[Fd] = field(init=False, factory=set)
+    """The open files on which a lock has been requested."""
+    running_changes: RunningChanges = field(init=False, factory=RunningChanges)
+    """The changes to those files, through any fd."""
     _fops: int = field(init=False, default=0)
     _yield_at: float = field(init=False, default=0.0)
     _now: Callable[[], float] = field(init=False)
@@ -211,13 +216,21 @@ class Caller:
             self.leaked.append((call, fd))
             warnings.warn(f"unclosed <open File {name!r}>", ResourceWarning, stacklevel=1)
 
+    def changes_ended(self, fd: Fd) -> Awaitable[None]:
+        """Wait for the changes to a locked file, including those whose callers were cancelled."""
+        ended: ReplyFuture[None] = ReplyFuture()
+        self.running_changes.after_object(fd.gfid, partial(ended.resolve, None))
+        return ended
+
     def release_leaked(self) -> None:
         """Release each leaked fd, after a flush that drops its locks."""
         while self.leaked:
             self.graph.tasks.start(self._flush_and_release(*self.leaked.popleft()))
 
     async def _flush_and_release(self, call: Call, fd: Fd) -> None:
+        self.locking.discard(fd)
         try:
+            await self.changes_ended(fd)
             with suppress(OSError):
                 await self.top.flush(call, fd)
         finally:

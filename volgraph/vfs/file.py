@@ -156,7 +156,7 @@ class File(Unpicklable):
         most = IO_BYTES_MAX if len(view) <= IO_BYTES_MAX else features_of(self._top).max_write
         while done < len(view):
             piece = view[done : done + most]
-            reply = await self._wind(self._top.writev, self._fd, piece, offset + done, self._fd.flags)
+            reply = await self._change(self._top.writev, self._fd, piece, offset + done, self._fd.flags)
             if not 0 < reply.count <= len(piece):
                 raise self._named(fail(errno.EIO, f"{reply.count} of {len(piece)} bytes written"))
             done += reply.count
@@ -252,7 +252,7 @@ class File(Unpicklable):
         """Resize the file to `size`, by default the current position, and return the size. The position stays."""
         self._check(self._mode.writable)
         wanted = self._position if size is None else index(size)
-        await self._wind(self._top.ftruncate, self._fd, wanted)
+        await self._change(self._top.ftruncate, self._fd, wanted)
         return wanted
 
     async def allocate(self, offset: int, length: int, keep_size: bool = False) -> None:
@@ -262,7 +262,7 @@ class File(Unpicklable):
         or EINVAL as fallocate(2) does, and EOPNOTSUPP if a brick does not support it.
         """
         self._check(self._mode.writable, offset, length)
-        await self._wind(self._top.fallocate, self._fd, KEEP_SIZE if keep_size else 0, offset, length)
+        await self._change(self._top.fallocate, self._fd, KEEP_SIZE if keep_size else 0, offset, length)
 
     async def stat(self) -> os.stat_result:
         self._check(True)
@@ -271,7 +271,7 @@ class File(Unpicklable):
     async def set_attributes(self, new: NewAttributes) -> None:
         """Change the file's mode, owner or times."""
         self._check(True)
-        await self._wind(self._top.fsetattr, self._fd, new)
+        await self._change(self._top.fsetattr, self._fd, new)
 
     async def xattrs(self) -> Mapping[str, bytes]:
         """Return all of the file's extended attributes."""
@@ -280,7 +280,7 @@ class File(Unpicklable):
 
     async def set_xattrs(self, values: Mapping[str, bytes]) -> None:
         self._check(True)
-        await self._wind(self._top.fsetxattr, self._fd, values)
+        await self._change(self._top.fsetxattr, self._fd, values)
 
     # --- durability and locks --------------------------------------------------------------------------------------
 
@@ -320,6 +320,9 @@ class File(Unpicklable):
 
     async def _change_lock(self, command: LockCommand, flock: Flock) -> None:
         self._must_flush = True
+        if not self.closed:
+            self._caller.locking.add(self._fd)
+        await self._caller.changes_ended(self._fd)
         await self._wind(self._top.lk, self._fd, command, flock)
 
     def _start(self, work: Coroutine[Any, Any, R]) -> Awaitable[R]:
@@ -338,7 +341,7 @@ class File(Unpicklable):
         self._mark_closed()
         try:
             if self._must_flush:
-                await self._wind(self._top.flush, self._fd)
+                await self._flush_and_unlock()
         except Exception:
             self._top.release(self._fd)
             raise
@@ -347,9 +350,13 @@ class File(Unpicklable):
             raise
         self._top.release(self._fd)
 
+    async def _flush_and_unlock(self) -> None:
+        await self._caller.changes_ended(self._fd)
+        await self._wind(self._top.flush, self._fd)
+
     async def _flush_and_release(self) -> None:
         try:
-            await self._wind(self._top.flush, self._fd)
+            await self._flush_and_unlock()
         finally:
             self._top.release(self._fd)
 
@@ -357,12 +364,13 @@ class File(Unpicklable):
         """Release the fd without flushing, as when the volume is closed."""
         if not self.closed:
             self._mark_closed()
-            self._top.release(self._fd)
+            self._caller.running_changes.after_object(self._fd.gfid, partial(self._top.release, self._fd))
 
     def _mark_closed(self) -> None:
         """Drop the weakref too, so that collecting a closed file runs no code, in which Ctrl-C would be lost."""
         self.closed = True
         self._caller.files.pop(self._fd, None)
+        self._caller.locking.discard(self._fd)
 
     # --- internals -------------------------------------------------------------------------------------------------
 
@@ -381,6 +389,20 @@ class File(Unpicklable):
 
     def _named(self, error: OSError) -> OSError:
         return at_path(self._caller.explained(error), self._caller.named(self.name))
+
+    def _change(
+        self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[R]:
+        """Like `_wind`, but a change to a locked file runs as a task that the unlock waits for.
+
+        Translators finish a cancelled change in the background, so only its reply shows when it has ended.
+        """
+        caller, change = self._caller, self._wind(fop, *args, **kwargs)
+        if not caller.locking or all(fd.gfid != self._fd.gfid for fd in caller.locking):
+            return change
+        reply = self._start(change)
+        caller.running_changes.track(reply, (self._call, self._fd))
+        return reply
 
     async def _wind(self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `Caller.wind`, with this file's call. Errors name the file."""

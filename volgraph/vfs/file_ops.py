@@ -224,7 +224,8 @@ class VolumeFiles(Unpicklable, VolumeEntries):
             file.drop()
         while self._caller.leaked:
             self.graph.front.release(self._caller.leaked.popleft()[1])
-        self.graph.front.disconnect(self._caller.client)
+        client = self._caller.client
+        self._caller.running_changes.after_client(client, lambda: self.graph.front.disconnect(client))
 
     async def __aenter__(self) -> Self:
         return self

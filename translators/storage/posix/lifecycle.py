@@ -33,6 +33,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.admin import Diagnosable, LocalDisk
 from volgraph.graph.options import Share, boolean, duration, one_of, path, uuid
+from volgraph.graph.running import RunningChanges
 from volgraph.graph.runtime.mounts import is_unplugged, may_hang
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of, refusal, with_remedies
@@ -220,6 +221,8 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
     """The brick that fops use. It is `BrickDown` before the start, and in inline mode while the brick is down."""
     disk: Disk = attrs.field(init=False, repr=False)
     """The disk that fops use. It is `BrickDown` in inline mode while the brick is down."""
+    running_changes: RunningChanges = attrs.field(init=False, factory=RunningChanges, repr=False)
+    """The changes on the brick's threads. Everything that releases a lock waits for them."""
     _real_disk: Disk = attrs.field(init=False, repr=False)
     _opened: Brick | None = attrs.field(init=False, default=None, repr=False)
     """The open brick, whether the node is up or down."""
@@ -488,6 +491,9 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
         return False
 
     def disconnect(self, client: str) -> None:
+        self.running_changes.after_client(client, lambda: self._drop_client(client))
+
+    def _drop_client(self, client: str) -> None:
         if not self.fault:
             super().disconnect(client)
             return
@@ -855,6 +861,9 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
     # --- files -------------------------------------------------------------------------------------------------------
 
     def release(self, fd: Fd) -> None:
+        self.running_changes.after_object(fd.gfid, lambda: self._unlock_and_release(fd))
+
+    def _unlock_and_release(self, fd: Fd) -> None:
         self._unlock_fd(fd)
         if not self._on_worker or self._opened is None:
             self._release(fd)

@@ -156,7 +156,7 @@ class Posix(PosixLifecycle, DirectCopying):
         worker = WorkerDispatch(self, self._dispatch)
         self._dispatch, self.locking = worker.dispatch, WorkerLockFops(self, self.objects)
         return {
-            name: partial(worker.run_override, fop)
+            name: partial(worker.run_override, name, fop)
             for name, fop in fops.items()
             if getattr(type(self), name) is not getattr(Posix, name)
             and not (hasattr(LockFops, name) or iscoroutinefunction(getattr(type(self), name)))
@@ -324,23 +324,23 @@ class Posix(PosixLifecycle, DirectCopying):
     # --- locks -------------------------------------------------------------------------------------------------------
 
     def flush(self, call: Call, fd: Fd) -> Awaitable[Acknowledged]:
-        return self.locking.flush(call, fd)
+        return self.running_changes.wind(self.locking.flush, call, fd)
 
     def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Locked]:
-        return self.locking.lk(call, fd, command, flock)
+        return self.running_changes.wind(self.locking.lk, call, fd, command, flock)
 
     def inodelk(self, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock) -> Awaitable[Acknowledged]:
-        return self.locking.inodelk(call, domain, loc, command, flock)
+        return self.running_changes.wind(self.locking.inodelk, call, domain, loc, command, flock)
 
     def finodelk(self, call: Call, domain: str, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Acknowledged]:
-        return self.locking.finodelk(call, domain, fd, command, flock)
+        return self.running_changes.wind(self.locking.finodelk, call, domain, fd, command, flock)
 
     def entrylk(
         self, call: Call, domain: str, loc: Loc, name: bytes | None, command: EntryLockCommand, type: LockType
     ) -> Awaitable[Acknowledged]:
-        return self.locking.entrylk(call, domain, loc, name, command, type)
+        return self.running_changes.wind(self.locking.entrylk, call, domain, loc, name, command, type)
 
     def fentrylk(
         self, call: Call, domain: str, fd: Fd, name: bytes | None, command: EntryLockCommand, type: LockType
     ) -> Awaitable[Acknowledged]:
-        return self.locking.fentrylk(call, domain, fd, name, command, type)
+        return self.running_changes.wind(self.locking.fentrylk, call, domain, fd, name, command, type)

@@ -146,6 +146,7 @@ class SpaceFops:
         finally:
             if isinstance(answer, ReplyFuture):
                 answer.when_settled(finish)
+                node.running_changes.track(answer, (call, *(Fd(each.gfid) for each in (slot, *others))))
             else:
                 finish()
 

@@ -25,6 +25,7 @@ from volgraph.graph import (
     ReplyFuture,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.running import CHANGING_FOPS, settle_with
 
 from ..fds import Slot
 from ..lifecycle import Dispatch, PosixLifecycle
@@ -101,18 +102,26 @@ class WorkerDispatch:
     def dispatch(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> Awaitable[R]:
         if get_ident() == self._thread:
             return self.inner(fop, *args, **kwargs)
-        return self.node.run_on_worker(self._complete, fop, args, kwargs)
+        return self._submit(fop.__name__, self._complete, fop, args, kwargs)
+
+    def _submit(
+        self, name: str, run: Callable[..., Any], fop: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Awaitable[Any]:
+        reply = self.node.run_on_worker(run, fop, args, kwargs)
+        if name in CHANGING_FOPS:
+            self.node.running_changes.track(reply, (*args, *kwargs.values()))
+        return reply
 
     def _complete(self, fop: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run a fop on the worker thread, where its reply is always ready immediately."""
         reply: Any = self._call(self.inner, (fop, *args), kwargs)
         return reply.value
 
-    def run_override(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> Awaitable[R]:
+    def run_override(self, name: str, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> Awaitable[R]:
         """Call a subclass's method on the worker thread, and await what it returns on the event loop."""
         if get_ident() == self._thread:
             return fop(*args, **kwargs)
-        return _await_result(self.node.run_on_worker(self._call, fop, args, kwargs))
+        return _await_result(self._submit(name, self._call, fop, args, kwargs))
 
     def _call(self, function: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         self._thread = get_ident()
@@ -183,30 +192,8 @@ class WorkerLockFops(LockFops):
         if isinstance(found, ReadyReply):
             return act(found.value)
         answer: ReplyFuture[R] = ReplyFuture()
-        found.when_settled(lambda: _act_on_found(found, act, answer))
+        found.when_settled(lambda: settle_with(answer, lambda: act(found.result())))
         return answer
 
     def _gfid_at(self, target: Loc | Fd) -> Gfid:
         return self.open_gfid(target) if isinstance(target, Fd) else self.objects.found(target).gfid
-
-
-def _act_on_found(
-    found: ReplyFuture[Gfid], act: Callable[[Gfid], ReadyReply[R] | ReplyFuture[R]], answer: ReplyFuture[R]
-) -> None:
-    """Call `act` with the resolved gfid, and forward the outcome to `answer`."""
-    try:
-        acted = act(found.result())
-    except BaseException as error:
-        answer.reject(error)
-        return
-    if isinstance(acted, ReadyReply):
-        answer.resolve(acted.value)
-    else:
-        acted.when_settled(lambda: _pass_on(acted, answer))
-
-
-def _pass_on(acted: ReplyFuture[R], answer: ReplyFuture[R]) -> None:
-    try:
-        answer.resolve(acted.result())
-    except BaseException as error:
-        answer.reject(error)
