@@ -20,9 +20,13 @@ from volgraph.graph import (
     Event,
     Fd,
     Features,
+    Flock,
     FopKind,
     Gfid,
     Loc,
+    LockCommand,
+    Locked,
+    LockType,
     Made,
     ObjectsChanged,
     ParentUp,
@@ -68,7 +72,7 @@ class ReadAhead(OptIn):
     This keeps a link with long round trips busy during a large read. Prefetching starts with the second consecutive
     read, and grows to `window` bytes for each of up to eight open files.
 
-    A change through this node discards the prefetched data of its file, and so does opening or locking the file.
+    A change through this node discards the prefetched data of its file, as does opening it or locking any file.
     Another client's change does so when the server's notification arrives. A server that sends none, such as GlusterFS,
     leaves up to `window` bytes outdated. The end of a file is never cached, and reads with O_DIRECT are not affected.
     """
@@ -89,7 +93,7 @@ class ReadAhead(OptIn):
         if not self.active:
             return {}
         invalidating = {name: partial(self._invalidating, fops[name]) for name in INVALIDATING_FOPS}
-        return {**invalidating, "create": self._create, "readv": self._readv}
+        return {**invalidating, "create": self._create, "lk": self._lk, "readv": self._readv}
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
@@ -141,6 +145,13 @@ class ReadAhead(OptIn):
         reply = await self.child.create(call, loc, flags, mode, umask, fd)  # it may truncate an existing file
         self._discard({reply.iatt.gfid})
         return reply
+
+    async def _lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Locked:
+        try:
+            return await self.child.lk(call, fd, command, flock)
+        finally:  # a lock on one file may protect others
+            if command != LockCommand.GET and flock.type != LockType.UNLOCK:
+                self._streams.clear()
 
     def _discard(self, gfids: Collection[Gfid]) -> None:
         """Drop the streams of these files. `NULL_GFID` stands for any file."""

@@ -19,9 +19,12 @@ from volgraph.graph import (
     Changed,
     Fd,
     Features,
+    Flock,
     Gfid,
     Iatt,
     Loc,
+    LockCommand,
+    Locked,
     Made,
     ReplyFuture,
     Written,
@@ -31,6 +34,7 @@ from volgraph.graph import (
     write_in_full,
 )
 from volgraph.graph.options import size
+from volgraph.graph.runtime.futures import all_settled
 
 from .pass_through import OptIn
 
@@ -62,6 +66,8 @@ class _OpenFile:
     error: OSError | None = None
     """The first failure of a deferred write. It is never cleared, because any close of a duplicated fd flushes it."""
     reported: bool = False
+    has_locked: bool = False
+    """A lock was requested through the fd. It may protect other files, so its release waits for all pending writes."""
 
 
 @attrs.define(eq=False)
@@ -122,7 +128,7 @@ class WriteBehind(OptIn):
     def wrap_fops(self, fops: Mapping[str, Callable[..., Awaitable[Any]]]) -> dict[str, Callable[..., Awaitable[Any]]]:
         if not self.active:
             return {}
-        own = ("open", "create", "writev", "flush", "fsync")
+        own = ("open", "create", "writev", "flush", "fsync", "lk")
         waiting = {name: partial(self._after_writes, name) for name in fops.keys() - INDEPENDENT_FOPS}
         return {**waiting, **{name: getattr(self, f"_{name}") for name in own}}
 
@@ -133,7 +139,10 @@ class WriteBehind(OptIn):
         self._writes_through |= fop in TRANSACTION_FOPS
         targets = [each for each in (*args, *kwargs.values()) if isinstance(each, Fd | Loc)]
         gfids = {each.gfid for each in targets}
-        any_file = fop == "readdirp" or NULL_GFID in gfids or any(isinstance(t, Loc) and t.named for t in targets)
+        any_file = (
+            fop in ("readdirp", "lk") or NULL_GFID in gfids or any(isinstance(t, Loc) and t.named for t in targets)
+        )
+        any_file |= fop == "flush" and any(file.has_locked for file in self._files.get(targets[0].gfid, ()))
         for done in [write.done for write in self._pending if any_file or write.fd.gfid in gfids]:
             await done
         try:
@@ -158,6 +167,11 @@ class WriteBehind(OptIn):
         if self in fd.slots:
             _raise_deferred(fd.slots[self])
         return reply
+
+    def _lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Locked]:
+        if self in fd.slots:
+            fd.slots[self].has_locked = True
+        return self._after_writes("lk", call, fd, command, flock)
 
     async def _fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Changed:
         reply: Changed = await self._after_writes("fsync", call, fd, datasync)
@@ -231,8 +245,13 @@ class WriteBehind(OptIn):
             self._files.setdefault(gfid, []).append(file)
 
     def release(self, fd: Fd) -> None:
+        unlocks = self in fd.slots and fd.slots[self].has_locked
+        earlier = [write.done for write in self._pending] if unlocks else []
+        all_settled(earlier).when_settled(partial(self._release_when_idle, fd))
+
+    def _release_when_idle(self, fd: Fd) -> None:
         if unfinished := [write for write in self._pending if write.fd is fd]:
-            unfinished[-1].done.when_settled(partial(self.release, fd))
+            unfinished[-1].done.when_settled(partial(self._release_when_idle, fd))
             return
         file: _OpenFile | None = fd.slots.get(self)
         if file is not None:

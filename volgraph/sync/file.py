@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from operator import attrgetter, index
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypeAlias, TypeVar, cast
+from weakref import ref
 
 from volgraph.graph._attrs import frozen
 
@@ -62,6 +63,8 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
     _wrapped: File
     _left_behind: list[tuple[int, bytes]] | None = None
     """The (offset, data) pairs that a buffer flushed while it was being garbage-collected."""
+    _layers: tuple[ref[BufferedFile | io.TextIOWrapper], ...] = ()
+    """The buffer and the text layer that `VolumeSync.open` has stacked on this file, lowest first."""
 
     def __init__(self, file: File, volume: Owner) -> None:
         self._wrapped = file
@@ -170,16 +173,51 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
 
     @contextmanager
     def lock(self, start: int = 0, length: int = 0, shared: bool = False, wait: bool = True) -> Iterator[None]:
-        """Hold an fcntl lock on a byte range for the duration of a `with` block. See `File.lock`."""
+        """Hold an fcntl lock on a byte range for the duration of a `with` block. See `File.lock`.
+
+        If the file was opened with a buffer, that is emptied when the lock is granted and written before its release.
+        """
         lock = self._wrapped.lock(start, length, shared, wait)
+        self._flush_layers()
         self._wait(lock.__aenter__)
         try:
-            yield
+            self._discard_read_buffers()
+            try:
+                yield
+            finally:
+                self._flush_layers()
         except BaseException:
             with suppress(OSError):  # the error from the `with` body takes precedence
                 self._wait(lock.__aexit__, None, None, None)
             raise
         self._wait(lock.__aexit__, None, None, None)
+
+    def _open_layers(self) -> list[BufferedFile | io.TextIOWrapper]:
+        found = []
+        for each in self._layers:
+            with suppress(ValueError):  # the layer was detached
+                if (layer := each()) is not None and not layer.closed:
+                    found.append(layer)
+        return found
+
+    def _flush_layers(self) -> None:
+        """Write the buffered data. A readable text layer has none, and flushing it would spoil its `tell`."""
+        for layer in self._open_layers():
+            if layer.writable() and not (isinstance(layer, io.TextIOWrapper) and layer.readable()):
+                layer.flush()
+
+    def _discard_read_buffers(self) -> None:
+        for layer in self._open_layers():
+            if layer.readable():
+                try:
+                    position = layer.tell()
+                except OSError as error:
+                    if error.errno is not None:
+                        raise
+                    continue  # a text layer has no position while it is being iterated
+                if not isinstance(layer, io.TextIOWrapper):
+                    layer.seek(0, os.SEEK_END)  # a seek within the buffer would keep it
+                layer.seek(position)
 
     pread = blocking(File.pread)
     allocate = blocking(File.allocate)
@@ -342,6 +380,11 @@ class Layers:
         writer = Writer if self.encoding is None else io.BufferedWriter
         kind = io.BufferedRandom if "+" in self.mode else io.BufferedReader if raw.readable() else writer
         buffer = cast(BufferedFile, buffered(kind, raw, self.buffer))
+        raw._layers = (ref(buffer),)
         if self.encoding is None:
             return buffer
-        return io.TextIOWrapper(buffer, self.encoding, self.errors, self.newline, self.by_line)
+        text = io.TextIOWrapper(
+            buffer, self.encoding, self.errors, self.newline, self.by_line, write_through="+" in self.mode
+        )
+        raw._layers = (ref(buffer), ref(text))
+        return text

@@ -280,7 +280,7 @@ class Blocks:
     # --- gfid cache ---------------------------------------------------------------------------------------------------
 
     def _remember(self, gfid: Gfid, number: int, block: Gfid) -> Gfid:
-        if len(self._gfids) >= REMEMBERED_MAX:
+        if len(self._files) >= REMEMBERED_MAX:
             self.forget_all()
         self._gfids[gfid, number] = block
         self._files[block] = gfid
@@ -290,6 +290,10 @@ class Blocks:
         block = self._gfids.pop((gfid, number), None)
         if block is not None:
             del self._files[block]
+
+    def revalidate(self) -> None:
+        """Look up each block again before its next use. Change notifications still map to their files."""
+        self._gfids.clear()
 
     def forget_all(self) -> None:
         self._gfids.clear()

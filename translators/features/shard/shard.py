@@ -37,6 +37,7 @@ from volgraph.graph import (
     Inodes,
     Loc,
     LockCommand,
+    Locked,
     LockType,
     LookedUp,
     Made,
@@ -522,6 +523,13 @@ class Shard(Translator):
     async def flush(self, call: Call, fd: Fd) -> Acknowledged:
         await self._flush_mtime(call, fd)
         return await self.child.flush(call, fd)
+
+    async def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Locked:
+        """The previous holder may have replaced blocks, and a stale replica would still serve their old gfids."""
+        reply = await self.child.lk(call, fd, command, flock)
+        if command != LockCommand.GET and flock.type != LockType.UNLOCK:
+            self._blocks.revalidate()
+        return reply
 
     async def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Changed:
         await self._flush_mtime(call, fd)
