@@ -10,6 +10,7 @@ Suggested reading order:
     entry_ops   handlers for directory entries, listings and attributes
     file_ops    handlers for open files and locks
     status      `volgraph status DIR`, and liveness sockets
+    watchdog    the child process that disconnects a killed mount
 """
 
 CACHE_SECONDS = 1.0

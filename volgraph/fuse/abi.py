@@ -310,9 +310,9 @@ Dropping it would detach the working directory of a process below it. Linux befo
 """
 
 
-def outdated(number: int) -> bytes:
-    """Return the notification that invalidates an object's cached attributes and data."""
-    return ANSWER.pack(ANSWER.size + OUTDATED.size, NOTIFY_INVAL_INODE, 0) + OUTDATED.pack(number, 0, 0)
+def outdated(number: int, offset: int = 0, length: int = 0) -> bytes:
+    """Return the notification that invalidates an object's cached attributes, and its data or a range of it."""
+    return ANSWER.pack(ANSWER.size + OUTDATED.size, NOTIFY_INVAL_INODE, 0) + OUTDATED.pack(number, offset, length)
 
 
 def invalidate_entry(directory: int, name: bytes, flags: int = EXPIRE_ONLY) -> bytes:

@@ -62,13 +62,21 @@ class Locks:
         return b""
 
     async def _change(self, call: Call, file: OpenFile, command: LockCommand, flock: Flock) -> None:
+        if flock.type != LockType.WRITE and file.node.may_have_dirty_pages and file.node.guard is None:
+            await self._write_back(call, file.node, flock)
         await self.session.top.lk(call, file.fd, command, flock)
         if flock.type == LockType.UNLOCK:
             self._held.unlocked(call.client, call.lk_owner, file.fd.gfid, flock)
         else:
             self._held.taken(call, call.lk_owner, file.fd, flock)
             if self.session.outdated is not None:  # the application is about to read what the previous holder wrote
-                await self.session.outdated.wait_until_sent()
+                await self.session.outdated.lock_granted(file.node)
+
+    async def _write_back(self, call: Call, node: Node, flock: Flock) -> None:
+        """Write back the mapped pages under the write locks that `flock` gives up. The kernel does so only on close."""
+        for held in self._held.kept(call.client, call.lk_owner, node.gfid, flock):
+            if held.type == LockType.WRITE and self.session.outdated is not None:
+                await self.session.outdated.purge(node, held.start, held.length)
 
     async def _withdraw(self, call: Call, file: OpenFile, flock: Flock) -> None:
         """Withdraw a blocked lock request by unlocking twice.

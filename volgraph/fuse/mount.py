@@ -17,23 +17,25 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from queue import SimpleQueue
 
 import anyio
 import anyio.to_thread
 
-from volgraph.graph import NULL_GFID, Gfid, Graph, ObjectsChanged
+from volgraph.graph import NULL_GFID, Gfid, Graph, ObjectsChanged, ReplyFuture
 from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import subscribe_changes, unsubscribe_changes
 from volgraph.graph.net.sockopts import drop_on_fork, unregister_socket
+from volgraph.graph.runtime.futures import all_settled
+from volgraph.graph.runtime.seams import Pool
 
 from ..text import SpecWords
-from . import CACHE_SECONDS, abi
+from . import CACHE_SECONDS, abi, watchdog
 from .channel import Device
-from .mountpoint import TYPE, MountPoint, mount, mounted_at, refuse_overlaps, unmount, usable
-from .session import Place, Session
+from .mountpoint import TYPE, MountPoint, mount, mounted_at, open_abort_file, refuse_overlaps, unmount, usable
+from .session import Node, Place, Session
 from .status import liveness_socket
 
 # --- kernel cache invalidation ----------------------------------------------------------------------------------------
@@ -73,6 +75,9 @@ class Invalidator:
         self._queued: set[tuple[Gfid, bytes]] = set()
         self._given = self._done = 0
         """The number of jobs submitted to the thread, and the number completed."""
+        self._purgers = Pool()
+        """The threads for `purge`, which must not queue behind an invalidation that waits for a directory."""
+        self._purges: set[ReplyFuture[bool]] = set()
         self._thread = threading.Thread(target=self._work, name="volgraph mount", daemon=True)
         self._thread.start()
         self._session.outdated = self
@@ -84,6 +89,31 @@ class Invalidator:
         self._session.outdated = None
         self._queue.put(None)
         await anyio.to_thread.run_sync(self._thread.join)
+        await all_settled(list(self._purges))
+        self._purgers.close()
+
+    async def lock_granted(self, node: Node) -> None:
+        """Make the kernel discard what predates the writes of a lock's previous holder.
+
+        A broken link loses notifications, so only a local volume relies on them for the locked file. A file with a
+        `guard` has no writer on another mount.
+        """
+        may_be_stale = self._done < self._given or any(each.remote for each in self._session.graph.nodes)
+        if may_be_stale and node.guard is None:
+            self._session.overtaken |= self._session.describing
+            node.ask_again()
+            await self.purge(node)
+        if self._session.outdated is self:  # otherwise the thread has stopped meanwhile
+            await self.wait_until_sent()  # the lock may protect other files too
+
+    async def purge(self, node: Node, offset: int = 0, length: int = 0) -> None:
+        """Wait until the kernel has dropped a file's attributes, and has written back and dropped a range of pages."""
+        sent = self._session.graph.tasks.coming(
+            self._purgers.run(self._send, abi.outdated(node.number, offset, length))
+        )
+        self._purges.add(sent)
+        sent.when_settled(partial(self._purges.discard, sent))
+        await sent
 
     async def wait_until_sent(self, seconds: float = TOLD_SECONDS) -> None:
         """Wait at most `seconds` until the kernel has received the invalidations queued so far."""
@@ -219,10 +249,14 @@ async def mounted(
         point = mounted_at(place) or MountPoint("", place, TYPE, source)
         device = Device(session, file)
         device.start()
-        with liveness_socket(point) as sign:
+        with liveness_socket(point) as sign, ExitStack() as watching:
             outdated = Invalidator(device)
             try:
                 await device.ready
+                try:
+                    await _start_watchdog(point, file, watching)
+                except OSError as error:
+                    log.warning("%s: the mount has no watchdog, and may hang if it is killed: %s", directory, error)
                 yield Mount(point, device.ended, sign)
             finally:
                 with anyio.CancelScope(shield=True):
@@ -234,6 +268,29 @@ async def mounted(
         unregister_socket(file)
         os.close(file)
         session.end()
+
+
+async def _start_watchdog(point: MountPoint, device: int, stack: ExitStack) -> None:
+    """Start the `watchdog` of the current thread. It runs until `stack` is closed."""
+    statm = os.open("/proc/thread-self/statm", os.O_RDONLY)
+    stack.callback(os.close, statm)
+    if (abort := open_abort_file(point)) is not None:
+        stack.callback(os.close, abort)
+    files = statm, device if abort is None else abort
+    command = [sys.executable, "-I", "-S", watchdog.__file__, *map(str, files), str(int(abort is not None))]
+
+    def spawn() -> subprocess.Popen[bytes]:
+        pipe, null = subprocess.PIPE, subprocess.DEVNULL
+        return subprocess.Popen(
+            command, stdin=pipe, stdout=null, stderr=null, pass_fds=files, cwd="/", start_new_session=True
+        )
+
+    # In a thread, because the child closes the files that it inherits, which this event loop may be serving.
+    process = stack.enter_context(await anyio.to_thread.run_sync(spawn))
+    stack.callback(process.kill)
+    assert process.stdin is not None
+    drop_on_fork(process.stdin.fileno())
+    stack.callback(unregister_socket, process.stdin.fileno())
 
 
 def _disable_vfork() -> None:

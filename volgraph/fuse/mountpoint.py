@@ -13,6 +13,7 @@ import os
 import shutil
 import socket
 import subprocess
+import tempfile
 from collections.abc import Iterator, Set
 from contextlib import suppress
 
@@ -76,6 +77,7 @@ def real_path(directory: str) -> str:
 log = logging.getLogger("volgraph.mount")
 
 DEVICE = "/dev/fuse"
+CONNECTIONS = "/sys/fs/fuse/connections"
 FLAGS = {"ro": 1, "nosuid": 2, "nodev": 4, "noexec": 8, "sync": 16, "dirsync": 128, "nosymfollow": 256}
 """mount(2) flags, under the names that mount(8) and fusermount3 use."""
 FORCE, DETACH, NO_FOLLOW = 1, 2, 8
@@ -161,6 +163,20 @@ def unmount(directory: str, *, detach: bool = False, abort: bool = False) -> Non
         _call("umount2", os.fsencode(directory), DETACH * detach | FORCE * abort | NO_FOLLOW)
     else:
         _fusermount("-u", *["-z"] * detach, "--", directory)
+
+
+def open_abort_file(point: MountPoint) -> int | None:
+    """Open the fusectl file that aborts a mount's connection, or return None if this user has no access to fusectl."""
+    name = f"{point.device.partition(':')[2]}/abort"
+    with suppress(FileNotFoundError, PermissionError):
+        return os.open(f"{CONNECTIONS}/{name}", os.O_WRONLY)
+    with suppress(FileNotFoundError, PermissionError), tempfile.TemporaryDirectory() as directory:
+        _call("mount", b"fusectl", os.fsencode(directory), b"fusectl", 0, None)  # containers lack the usual mount
+        try:
+            return os.open(f"{directory}/{name}", os.O_WRONLY)
+        finally:
+            _call("umount2", os.fsencode(directory), DETACH)
+    return None
 
 
 def _fusermount(*words: str, **how: object) -> None:

@@ -74,7 +74,7 @@ def is_dead(point: MountPoint) -> bool:
     try:
         os.lstat(point.directory)
     except OSError as error:
-        return error.errno == errno.ENOTCONN
+        return error.errno in (errno.ENOTCONN, errno.ECONNABORTED)
     return False
 
 
