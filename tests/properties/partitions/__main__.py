@@ -1,0 +1,42 @@
+"""Run the partition test for a given time. After a failure, the history, logs and bricks are kept."""
+
+import argparse
+import logging
+import random
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.support.partitions.faults import FAULTS
+from tests.support.partitions.runner import Plan, Violation, run_plan
+
+
+def main():
+    parser = argparse.ArgumentParser("python -m tests.properties.partitions", description=__doc__)
+    parser.add_argument("--seconds", type=float, default=1200, help="the minimum duration (default: 20 minutes)")
+    parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="determines the faults")
+    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=tuple(FAULTS), help="inject only these")
+    parser.add_argument("--strict-reads", action="store_true", help="set the option, and check its guarantees")
+    parser.add_argument("--options", nargs="+", default=(), metavar="'KEY VALUE'", help="further afr options")
+    parser.add_argument("--no-heal-wait", dest="wait_for_heal", action="store_false", help="let outages overlap")
+    parser.add_argument("--keep", action="store_true", help="keep the files after a success too")
+    arguments = vars(parser.parse_args())
+    keep, plan = arguments.pop("keep"), Plan(**arguments)
+    directory = Path(tempfile.mkdtemp(prefix="volgraph-partitions-"))
+    print(f"seed {plan.seed}, in {directory}", flush=True)
+    logging.basicConfig(filename=directory / "operator.log", level=logging.INFO)
+    try:
+        counts = run_plan(plan, directory)
+    except Violation as violation:
+        sys.exit("\n".join([str(violation), *violation.__notes__]))
+    if not keep:
+        shutil.rmtree(directory)
+    for kind in sorted({kind for kind, _ in counts}):
+        outcomes = (f"{count} {key[1] or 'unfinished'}" for key, count in counts.most_common() if key[0] == kind)
+        print(f"{kind}: {', '.join(outcomes)}")
+    print("no anomalies")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,51 @@
+"""Three client processes share three served replicas while links, clients and servers fail.
+
+For a longer run: `python -m tests.properties.partitions --seconds 1200 --seed 1 [--strict-reads]`.
+"""
+
+import random
+
+import pytest
+
+from tests.support.partitions.history import OK
+from tests.support.partitions.runner import PROGRESS, Plan, Violation, run_plan
+
+
+def run_and_check_coverage(plan, directory):
+    counts = run_plan(plan, directory)
+
+    assert all(counts[fault, OK] for fault in plan.faults), counts
+    for kind in (*PROGRESS, "read", "release", "claim", "delete"):
+        assert counts[kind, OK] >= len(plan.faults), counts
+    assert counts["append", "ENOTCONN"], "no append was interrupted"
+    assert counts["acquire", "EEXIST"] + counts["claim", "ENOENT"], "the clients never competed"
+
+
+def test_history_meets_the_guarantees(tmp_path):
+    run_and_check_coverage(Plan(1), tmp_path)
+
+
+def test_history_with_strict_reads_meets_the_guarantees(tmp_path):
+    faults = "cut-link", "silence-link", "interrupt-append", "kill-client"
+    run_and_check_coverage(Plan(2, faults=faults, strict_reads=True), tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("strict_reads", [False, True])
+def test_long_history_meets_the_guarantees(strict_reads, tmp_path):
+    run_and_check_coverage(Plan(random.randrange(10**6), seconds=600, strict_reads=strict_reads), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("bug", "fault", "codes"),
+    [
+        ("lock_keeps_cached_state", "cut-link", {"lost-increment"}),
+        ("write_ignores_abandoned_change", "interrupt-append", {"torn-record", "lost-record"}),
+    ],
+)
+def test_planted_bug_is_found(bug, fault, codes, tmp_path):
+    """The run stops at the first anomaly, usually after one or two faults."""
+    with pytest.raises(Violation) as caught:
+        run_plan(Plan(1, faults=(fault,) * 30, planted_bug=f"tests.proofs.partitions:{bug}"), tmp_path)
+
+    assert caught.value.codes & codes, caught.value

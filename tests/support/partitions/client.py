@@ -1,0 +1,85 @@
+"""A client process: `python -m tests.support.partitions.client SPEC HISTORY_FILE SEED [PLANTED_BUG]`.
+
+It reads commands from stdin, records each in its history, and exits at EOF:
+
+- `run` waits until the mirror uses all replicas, and starts the workloads unless they are running.
+- `pause` lets each workload finish its step. Files stay open.
+"""
+
+import errno
+import logging
+import os
+import pkgutil
+import random
+import sys
+import time
+from contextlib import nullcontext
+from pathlib import Path
+
+import anyio
+
+import volgraph
+from tests.support.partitions.cluster import REPLICAS, active_replicas
+from tests.support.partitions.history import Recorder
+from tests.support.partitions.workloads import Workloads
+from tests.support.waiting import HANG_SECONDS, until
+
+THINK_SECONDS = 0.6  # the longest pause between two steps of a workload
+USUAL_ERRNOS = errno.ENOTCONN, errno.EBADFD, errno.EEXIST, errno.ENOENT
+
+
+class Client:
+    def __init__(self, workloads):
+        self.workloads, self.running, self.busy = workloads, False, 0
+
+    async def repeat(self, step):
+        while True:
+            await anyio.sleep(self.workloads.rng.uniform(0, THINK_SECONDS))
+            if self.running:
+                self.busy += 1
+                try:
+                    await step()
+                except OSError as error:  # the checks judge errors from the history
+                    if error.errno not in USUAL_ERRNOS:
+                        logging.exception("%s failed", step.__name__)
+                self.busy -= 1
+
+    async def run(self):
+        await until(lambda: active_replicas(self.workloads.vol) == set(REPLICAS), "all replicas")
+        self.running = True
+
+    async def pause(self):
+        self.running = False
+        await until(lambda: not self.busy, "the workloads to finish their steps")
+
+
+async def next_command():
+    await anyio.wait_readable(0)
+    return os.read(0, 64).decode()  # the runner awaits each command before it sends the next
+
+
+async def main(spec, history, seed):
+    record = Recorder(history, history.stem)
+    async with volgraph.open(spec, wait=HANG_SECONDS) as vol, anyio.create_task_group() as tasks:
+        client = Client(Workloads(vol, record, random.Random(f"{seed} {history.stem}")))
+        for step in client.workloads.steps:
+            tasks.start_soon(client.repeat, step)
+        while command := await next_command():
+            with record(command):
+                await getattr(client, command)()
+        tasks.cancel_scope.cancel()
+
+
+class MonotonicFormatter(logging.Formatter):
+    """Gives log records the same clock as the history."""
+
+    def format(self, record):
+        return f"{time.monotonic():.3f} {super().format(record)}"
+
+
+if __name__ == "__main__":
+    spec, history, seed, *bug = sys.argv[1:]
+    logging.basicConfig(level=logging.INFO)
+    logging.root.handlers[0].setFormatter(MonotonicFormatter(logging.BASIC_FORMAT))
+    with pkgutil.resolve_name(*bug)() if bug else nullcontext():
+        anyio.run(main, Path(spec), Path(history), seed)

@@ -1,0 +1,101 @@
+"""The faults. Each is a context manager that yields the clients that still reach a majority.
+
+A fault gets the `Run`, one client as its victim, and the names of the replicas in a random order. The run restores the
+victim's links afterwards.
+"""
+
+import signal
+import struct
+from contextlib import contextmanager
+
+from tests.support.partitions.relay import Direction
+
+APPEND, INCREMENT, WRITE = b"record=", b"counter=", b"register="
+# The program, version and procedure in an RPC header.
+UNLINK, RENAME = (struct.pack(">III", 1298437, 400, procedure) for procedure in (5, 8))
+CHANGES = APPEND, INCREMENT, WRITE, UNLINK, RENAME
+
+FAULTS = {}
+
+
+def fault(function):
+    FAULTS[function.__name__.replace("_", "-")] = contextmanager(function)
+    return function
+
+
+def stall(run, victim, replicas, pattern, direction=Direction.REQUESTS):
+    """Silence these links at the victim's next request with this pattern, and wait for that request."""
+    links = [victim.links[name] for name in replicas]
+    with run.record("stall", f"{direction.name} of {replicas} at {pattern}"):
+        for link in links:
+            link.stall_on(pattern, direction)
+        run.wait(lambda: any(link.triggered for link in links), f"{victim.name} to send {pattern}")
+
+
+@fault
+def cut_link(run, victim, replicas):
+    victim.links[replicas[0]].cut()
+    yield run.clients
+
+
+@fault
+def silence_link(run, victim, replicas):
+    direction = run.rng.choice([Direction.REQUESTS, Direction.REPLIES, Direction.BOTH])
+    stall(run, victim, replicas[:1], run.rng.choice(CHANGES), direction)
+    yield run.clients
+
+
+@fault
+def interrupt_append(run, victim, replicas):
+    """An append reaches one replica, and its client loses the other two."""
+    stall(run, victim, replicas[:2], APPEND)
+    for name in replicas[:2]:
+        victim.links[name].cut()
+    yield run.others(victim)
+
+
+@fault
+def cut_client(run, victim, replicas):
+    """A client loses all links during a change that has missed one or two replicas."""
+    stall(run, victim, replicas[: run.rng.randint(1, 2)], run.rng.choice(CHANGES))
+    for name in replicas:
+        victim.links[name].cut()
+    yield run.others(victim)
+
+
+@fault
+def silence_client(run, victim, replicas):
+    """All links of a client go silent during a change. Its requests arrive after others have taken its locks."""
+    stall(run, victim, replicas[: run.rng.randint(1, 3)], run.rng.choice(CHANGES))
+    for name in replicas:
+        victim.links[name].silence()
+    yield run.others(victim)
+
+
+@fault
+def kill_client(run, victim, replicas):
+    """A client dies during a change that has missed one or two replicas."""
+    stall(run, victim, replicas[: run.rng.randint(1, 2)], run.rng.choice(CHANGES))
+    victim.kill()
+    for name in replicas:
+        victim.links[name].cut()
+    yield run.others(victim)
+    victim.start()
+
+
+@fault
+def freeze_client(run, victim, replicas):
+    """A client is suspended while it holds the counter's lock."""
+    stall(run, victim, replicas[:1], INCREMENT)
+    victim.process.send_signal(signal.SIGSTOP)
+    victim.links[replicas[0]].restore()
+    yield run.others(victim)
+    victim.process.send_signal(signal.SIGCONT)
+
+
+@fault
+def restart_server(run, victim, replicas):
+    server = run.servers[replicas[0]]
+    run.rng.choice([server.kill, server.stop])()
+    yield run.clients
+    server.start()

@@ -1,0 +1,213 @@
+"""Run the workloads on three client processes and three server processes, inject faults, and check the history.
+
+A fault lasts until every client that reaches a majority has made progress in every workload, so a slow machine makes a
+run longer but not weaker. The seed determines the faults, but not the timing.
+"""
+
+import itertools
+import os
+import random
+import subprocess
+import sys
+import time
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+
+import attrs
+
+import volgraph
+from tests.support.partitions.checks import Anomaly, check, check_bricks
+from tests.support.partitions.cluster import REPLICAS, active_replicas, mirror_spec, volume_block
+from tests.support.partitions.faults import FAULTS
+from tests.support.partitions.history import History, Recorder
+from tests.support.partitions.relay import LOOPBACK, Relay
+from tests.support.partitions.workloads import DIRECTORIES, INITIAL_FILES
+from tests.support.scenarios.serving import Served
+from tests.support.waiting import HANG_SECONDS
+
+PING_TIMEOUT = 2
+LOCK_GRACE = 3
+POLL_SECONDS = 0.03
+PROGRESS = "write", "increment", "append", "acquire", "deliver"  # one kind of call from each workload
+
+
+@attrs.frozen
+class Plan:
+    """A run injects each of `faults` once, in a random order, and repeats that until `seconds` have passed."""
+
+    seed: int
+    seconds: float = 0
+    faults: tuple[str, ...] = tuple(FAULTS)
+    strict_reads: bool = False
+    options: tuple[str, ...] = ()  # further afr options
+    wait_for_heal: bool = True  # between faults; the default write rules guarantee little without it
+    planted_bug: str | None = None  # `module:function` of a context manager that patches each client process
+
+
+class Violation(AssertionError):
+    def __init__(self, anomalies):
+        super().__init__("\n".join(f"{code}: {evidence}" for code, evidence in anomalies[:10]))
+        self.codes = {each.code for each in anomalies}
+
+
+class ClientProcess:
+    """A client and its links. Each start gives it a new `name`, for its history and its log."""
+
+    def __init__(self, plan, directory, label, links, options):
+        self.links, self._plan, self._directory = links, plan, directory
+        self._names = (f"{label}{number}" for number in itertools.count())
+        self._spec = directory / f"{label}.vol"
+        ports = {name: link.port for name, link in links.items()}
+        self._spec.write_text(mirror_spec(ports, *options, ping=PING_TIMEOUT))
+        self.start()
+
+    def start(self):
+        self.name = next(self._names)
+        history = self._directory / "history" / f"{self.name}.jsonl"
+        command = [sys.executable, "-m", "tests.support.partitions.client", self._spec, history, str(self._plan.seed)]
+        if self._plan.planted_bug:
+            command.append(self._plan.planted_bug)
+        with (self._directory / f"{self.name}.log").open("wb") as log:
+            project = Path(__file__).parents[3]
+            self.process = subprocess.Popen(command, bufsize=0, cwd=project, stdin=subprocess.PIPE, stderr=log)
+
+    def kill(self):
+        if self.process is not None:
+            with self.process:
+                self.process.kill()
+            self.process = None
+
+
+class Run(ExitStack):
+    def __init__(self, plan, directory):
+        super().__init__()
+        self.plan, self.directory, self.rng = plan, directory, random.Random(plan.seed)
+        self.servers, self.clients = {}, []
+        (directory / "history").mkdir()
+        self.history = History(directory / "history")
+        self.record = Recorder(directory / "history" / "runner.jsonl", "runner")
+
+    def start(self):
+        for name in REPLICAS:
+            self._start_server(name)
+        ports = {name: server.port for name, server in self.servers.items()}
+        spec = mirror_spec(ports, "self-heal-daemon off", *self.plan.options)
+        self.operator = self.enter_context(volgraph.open_sync(spec, wait=HANG_SECONDS))
+        for path in DIRECTORIES:
+            self.operator.mkdir(path)
+        for path, content in INITIAL_FILES.items():
+            self.operator.write_text(path, content)
+        reads = "strict-reads on" if self.plan.strict_reads else "strict-reads off"
+        for label, preferred in zip("xyz", REPLICAS, strict=True):  # whichever replica is stale, a client prefers it
+            links = {name: self.enter_context(Relay(port)) for name, port in ports.items()}
+            options = reads, f"read-subvolume {preferred}", *self.plan.options
+            self.clients.append(ClientProcess(self.plan, self.directory, label, links, options))
+            self.callback(self.clients[-1].kill)
+        self.command("run")
+        self.wait_for_progress(self.clients)
+
+    def _start_server(self, name):
+        (self.directory / name).mkdir()
+        listening = f"bind-address {LOOPBACK}", "listen-port {port}", f"auth.addr.{name}.allow {LOOPBACK}"
+        spec = volume_block(name, "storage/posix", [f"directory {self.directory / name}"])
+        spec += volume_block("server", "protocol/server", [*listening, f"lock-grace {LOCK_GRACE}"], [name])
+        server = self.servers[name] = Served(self.directory, name, spec)
+        self.callback(server.kill)
+        server.start()
+
+    def others(self, victim):
+        return [client for client in self.clients if client is not victim]
+
+    def wait(self, condition, what, code="no-progress"):
+        deadline = time.monotonic() + HANG_SECONDS
+        while not condition():
+            for each in (*self.clients, *self.servers.values()):
+                if each.process is not None and each.process.poll() is not None:
+                    raise Violation([Anomaly("process-exited", each.name)])
+            if time.monotonic() > deadline:
+                raise Violation([Anomaly(code, f"timed out waiting for {what}")])
+            time.sleep(POLL_SECONDS)
+
+    def _wait_for_calls(self, clients, kinds, since):
+        """Wait until each client has begun and completed a call of each kind. Finding the mutex taken counts."""
+        missing = {(client.name, kind) for client in clients for kind in kinds}
+
+        def all_completed():
+            for op in self.history.read():
+                if op.called > since and (op.ok or (op.kind, op.outcome) == ("acquire", "EEXIST")):
+                    missing.discard((op.client, op.kind))
+            return not missing
+
+        self.wait(all_completed, missing)
+
+    def wait_for_progress(self, clients):
+        self._wait_for_calls(clients, PROGRESS, time.monotonic())
+
+    def command(self, command):
+        sent = time.monotonic()
+        for client in self.clients:
+            client.process.stdin.write(command.encode())
+        self._wait_for_calls(self.clients, [command], sent)
+
+    def inject(self, fault):
+        victim, replicas = self.rng.choice(self.clients), "".join(self.rng.sample(REPLICAS, len(REPLICAS)))
+        self.command("run")
+        with self.record(fault, f"{victim.name} {replicas}"), FAULTS[fault](self, victim, replicas) as with_majority:
+            self.wait_for_progress(with_majority)
+        for link in victim.links.values():
+            link.restore()
+        self.command("run")
+
+    def heal_and_check(self):
+        self.wait_for_progress(self.clients)  # the clients' own heals compete with the workloads meanwhile
+        self.command("pause")
+        self.wait(lambda: active_replicas(self.operator) == set(REPLICAS), "the operator to reconnect")
+        with self.record("heal"):
+            self.wait(self._heal, "a clean heal", "not-healed")
+        bricks = {name: read_brick(self.directory / name) for name in REPLICAS}
+        rules = {"strict_reads": self.plan.strict_reads, "outages_overlap": not self.plan.wait_for_heal}
+        anomalies = [*check_bricks(bricks), *check(self.history.ops, bricks[REPLICAS[0]], **rules)]
+        for log in self.directory.glob("*.log"):
+            if "internal error: " in log.read_text():
+                anomalies.append(Anomaly("internal-error", log))
+        if anomalies:
+            raise Violation(anomalies)
+
+    def _heal(self):
+        report = self.operator.heal()
+        if report.split_brain:
+            raise Violation([Anomaly("split-brain", item) for item in report.split_brain])
+        return report.clean
+
+
+def read_brick(root):
+    """Return the contents of a brick's files, by their path in the volume."""
+    files = {}
+    for directory, subdirectories, names in os.walk(root):
+        subdirectories[:] = [name for name in subdirectories if name != ".glusterfs"]
+        for path in (Path(directory, name) for name in names):
+            files[f"/{path.relative_to(root)}"] = path.read_text()
+    return files
+
+
+def run_plan(plan, directory):
+    """Return the number of calls and faults by (kind, outcome). Raise `Violation` at the first failed check."""
+    try:
+        with Run(plan, directory) as run:
+            run.start()
+            deadline = time.monotonic() + plan.seconds
+            while True:
+                for fault in run.rng.sample(plan.faults, len(plan.faults)):
+                    run.inject(fault)
+                    if plan.wait_for_heal:
+                        run.heal_and_check()
+                if time.monotonic() >= deadline:
+                    break
+            if not plan.wait_for_heal:
+                run.heal_and_check()
+    except Exception as error:
+        error.add_note(f"{plan}\nthe history, logs and bricks are in {directory}")
+        raise
+    run.history.read()
+    return Counter((op.kind, op.outcome) for op in run.history.ops)

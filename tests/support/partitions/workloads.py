@@ -1,0 +1,98 @@
+"""The five workloads. Each is a step that every client repeats, and that ends at its first error."""
+
+import time
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+
+import anyio
+
+WIDTH = 32  # the register and the counter have a fixed size, so that one write replaces the value
+MUTEX_SECONDS = 3
+
+
+def register_value(token):
+    return f"register={token}".ljust(WIDTH)
+
+
+def counter_value(count):
+    return f"counter={count}".ljust(WIDTH)
+
+
+def count_of(value):
+    return int(value.removeprefix("counter="))
+
+
+def message_of(name):
+    """Return the ID of the message that a maildir file holds. The ID is also the file's content."""
+    return name.partition(":")[0]
+
+
+DIRECTORIES = "/mutex", "/tmp", "/new", "/cur"
+INITIAL_FILES = {"/register": register_value("initial"), "/counter": counter_value(0), "/log": ""}
+
+
+class Workloads:
+    def __init__(self, vol, record, rng):
+        self.vol, self.record, self.rng = vol, record, rng
+        self.steps = self.register, self.counter, self.log, self.mutex, self.maildir
+        self._files = {}
+
+    @asynccontextmanager
+    async def _kept_open(self, path, mode):
+        """Yield a file that is reopened only after an error, because opening refreshes the client's cached state."""
+        if path not in self._files:
+            with self.record("open", path):
+                self._files[path] = await self.vol.open(path, mode)
+        try:
+            yield self._files[path]
+        except OSError:
+            with suppress(OSError):  # a file that has lost its lock also fails to flush
+                await self._files.pop(path).close()
+            raise
+
+    async def register(self):
+        async with self._kept_open("/register", "r+") as file:
+            with self.record("read") as op:
+                by_path = self.rng.random() < 0.2
+                op.result = (await (self.vol.read_bytes("/register") if by_path else file.pread(WIDTH, 0))).decode()
+            if self.rng.random() < 0.7:
+                with self.record("write", register_value(self.record.unique())) as op:
+                    await file.pwrite(op.value.encode(), 0)
+
+    async def counter(self):
+        async with self._kept_open("/counter", "r+") as file, AsyncExitStack() as locked:
+            with self.record("locked-read") as read:
+                await locked.enter_async_context(file.lock())
+                read.result = count_of((await file.pread(WIDTH, 0)).decode())
+            with self.record("increment", read.result + 1) as op:
+                await file.pwrite(counter_value(op.value).encode(), 0)
+
+    async def log(self):
+        padding = "." * self.rng.randrange(40)  # a record that overwrites one of equal length would hide it
+        async with self._kept_open("/log", "a") as file:
+            with self.record("append", f"record={self.record.unique()}{padding};\n") as op:
+                await file.write(op.value.encode())
+
+    async def mutex(self):
+        """Nobody can safely break a mutex whose holder is unknown, so all clients regularly move on to a new one."""
+        path = f"/mutex/{int(time.monotonic() / MUTEX_SECONDS)}"
+        with self.record("acquire", path):
+            file = await self.vol.open(path, "x")
+        await file.close()
+        await anyio.sleep(self.rng.uniform(0, 0.1))
+        with self.record("release", path):
+            await self.vol.unlink(path)
+
+    async def maildir(self):
+        with self.record("list") as listing:
+            listing.result = sorted(await self.vol.listdir("/new"))
+        with self.record("deliver", self.record.unique()) as op:
+            await self.vol.write_bytes(f"/tmp/{op.value}", op.value.encode())
+            await self.vol.rename(f"/tmp/{op.value}", f"/new/{op.value}")
+        for message in listing.result[:2]:  # the listing is old by now, so that clients compete for its messages
+            name = f"{message}:{self.record.unique()}"
+            with self.record("claim", name):
+                await self.vol.rename(f"/new/{message}", f"/cur/{name}")
+            with self.record("fetch", name) as op:
+                op.result = (await self.vol.read_bytes(f"/cur/{name}")).decode()
+            with self.record("delete", name):
+                await self.vol.unlink(f"/cur/{name}")
