@@ -13,4 +13,4 @@ def lock_keeps_cached_state():
 
 def write_ignores_abandoned_change():
     """An append builds on copies that an interrupted append has left with different sizes."""
-    return mock.patch.object(Transaction, "_unsettled_copies", lambda _: frozenset())
+    return mock.patch.object(Transaction, "_unsettled_copies", return_value=frozenset())
