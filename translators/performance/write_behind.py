@@ -34,7 +34,6 @@ from volgraph.graph import (
     write_in_full,
 )
 from volgraph.graph.options import size
-from volgraph.graph.runtime.futures import all_settled
 
 from .pass_through import OptIn
 
@@ -246,12 +245,11 @@ class WriteBehind(OptIn):
 
     def release(self, fd: Fd) -> None:
         unlocks = self in fd.slots and fd.slots[self].has_locked
-        earlier = [write.done for write in self._pending] if unlocks else []
-        all_settled(earlier).when_settled(partial(self._release_when_idle, fd))
+        self._release_after(set(self._pending if unlocks else ()), fd)
 
-    def _release_when_idle(self, fd: Fd) -> None:
-        if unfinished := [write for write in self._pending if write.fd is fd]:
-            unfinished[-1].done.when_settled(partial(self._release_when_idle, fd))
+    def _release_after(self, earlier: set[_Write], fd: Fd) -> None:
+        if unfinished := [write for write in self._pending if write.fd is fd or write in earlier]:
+            unfinished[-1].done.when_settled(partial(self._release_after, earlier, fd))
             return
         file: _OpenFile | None = fd.slots.get(self)
         if file is not None:
