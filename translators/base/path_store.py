@@ -58,10 +58,12 @@ from volgraph.graph.xdata import CONTENT_KEY
 
 from ..common.missed_changes import PreImage
 from ..storage.drift import Stamp
+from ..storage.locks import LockKeeper
 from ..storage.memory import PAGE, Inode, Memory, MemoryChangeJournal, MemoryStore, Place, SparseBytes
 from ..storage.missed_changes import Parts
 
 R = TypeVar("R")
+P = TypeVar("P")
 
 log = logging.getLogger("volgraph.path_store")
 
@@ -757,6 +759,9 @@ class PathStore(Translator, Diagnosable):
         waiting, self._queue = self._queue, {}
         for reply in waiting:
             reply.reject(fail(errno.ENOTCONN, self.name))
+
+    def implementation(self, protocol: type[P]) -> P | None:
+        return self._memory.implementation(protocol) if protocol is LockKeeper else super().implementation(protocol)
 
     def diagnose(self) -> Sequence[Problem]:
         if self.state is State.DOWN:

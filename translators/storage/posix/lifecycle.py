@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, suppress
 from typing import Any, ClassVar, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
@@ -42,6 +42,7 @@ from volgraph.graph.status.text import advice, one_line
 from volgraph.translators.common.mountpoints import create_on_empty_disk, may_create
 
 from ..base import Forgotten, Leaf
+from ..locks import LockStatus
 from .disk.brick import Brick
 from .disk.diagnose import FAILED, HUNG, LOWER_LAYER, brick_at, problem_of
 from .disk.health import (
@@ -500,6 +501,12 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
         self.mirrors.disconnect(client)
         for whose in self._lockers.values():  # the clients that held locks when the brick went down
             whose -= {each for each in whose if each[0] == client}
+
+    def has_locks(self, client: str) -> bool:
+        return not self.fault and super().has_locks(client)
+
+    async def lock_status(self, client: str, owners: Collection[bytes] | None) -> LockStatus:
+        return LockStatus.NONE if self.fault else await super().lock_status(client, owners)
 
     def _unlock_fd(self, fd: Fd) -> None:
         if self.fault:
