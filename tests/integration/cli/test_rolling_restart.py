@@ -244,6 +244,14 @@ def test_the_guides_recipe_stops_at_the_first_failure(local_spec, tmp_path):
     assert (done.returncode, (tmp_path / "restarted").read_text().split()) == (1, ["srv1", "srv2"])
 
 
+def test_suspect_brick_is_scrubbed(local_spec, tmp_path):
+    owner = tmp_path / "b/.glusterfs/volgraph.owner"
+    owner.write_bytes(owner.read_bytes().replace(b"suspect 0", b"suspect 1"))
+    (tmp_path / "b/file").write_bytes(b"")  # lost with the power
+    assert_becomes_healthy(local_spec)
+    assert (tmp_path / "b/file").read_bytes() == b"old"
+
+
 def test_blank_disk_is_not_filled(local_spec, tmp_path):
     shutil.rmtree(tmp_path / "b")
     (tmp_path / "b").mkdir()
