@@ -22,6 +22,7 @@ from volgraph.graph.net.base import Connection
 from volgraph.graph.status import one_line, remedies_of
 from volgraph.graph.status.text import cause_of
 from volgraph.graph.status.tree import remedy_as_json
+from volgraph.graph.translator import is_server
 from volgraph.graph.types import Buffer
 from volgraph.translators.features.read_only import ReadOnly
 from volgraph.translators.protocol import CallHeader, Reader, Server, Session, old_text
@@ -184,8 +185,8 @@ class ControlServer(Server):
 
     def _inherit_lock_grace(self, graph: Graph) -> None:
         """Give local processes the same grace as the clients of the graph's own server."""
-        if isinstance(graph.top, Server):
-            self.lock_grace = graph.top.lock_grace
+        if is_server(graph.top):
+            self.lock_grace = getattr(graph.top, "lock_grace", self.lock_grace)  # a plugin's server may have none
 
     def front_of(self, volume: Translator) -> Translator:
         """Only the clients of the whole volume stay attached during a reload. The readers of a part reconnect."""
