@@ -163,7 +163,9 @@ HOLDER_KEY = "volgraph.holder"
 
 SETTLE_KEY = "volgraph.settle"
 """In the xdata of a healer's lookup: a bit for each kind of change (data 1, metadata 2, entry 4). A mirror first heals
-the object if such a change has an unknown outcome among its replicas, and replies EBUSY if it cannot."""
+the object if such a change has an unknown outcome among its replicas, and replies EBUSY if it cannot.
+
+An `fstat` carries it if the size is the offset for an append. That reply is never EBUSY."""
 
 
 # --- drift detection --------------------------------------------------------------------------------------------------

@@ -440,6 +440,11 @@ class HealContext:
         await self.inspect()
         self.require_all()
 
+    async def reload(self) -> None:
+        """Like `refresh`, but also read the journal again, after this heal has changed it."""
+        self._journal = None
+        await self.refresh()
+
     def _exclude_damaged(self, outcomes: dict[int, Outcome[LookedUp]]) -> None:
         """Treat damaged copies as offline, provided that every change was seen by a majority and a majority remains."""
         unreadable, out_of_reach = self.run.unreadable.get(self.gfid, ()), self.run.out_of_reach.get(self.gfid, ())

@@ -41,7 +41,7 @@ from volgraph.translators.common.missed_changes import PreImage
 
 from ..changelog import CONTENTS, Kind
 from ..journal import is_stamped, matches_journal
-from ..quorum import Copy, Direction, best_file, is_unsettled
+from ..quorum import Copy, Direction, best_file
 from ..reconcile.inode import (
     choose,
     detect_restored_counters,
@@ -59,6 +59,7 @@ from ..report import NOWHERE_WHOLE, on_replicas
 from .compare import (
     BLOCK_BYTES,
     CANNOT,
+    READ_ERRNOS,
     compare_bytes,
     copy_journal_from_above,
     device,
@@ -152,8 +153,8 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
 
     1. Every copy is blamed: see `_decided`.
     2. Some copies are not blamed, and no change is in doubt: those copies.
-    3. Some copies are not blamed, but a change is in doubt: the `_clean_majority`, or else the one among them that
-       `best_file` chooses.
+    3. Some copies are not blamed, but a change is in doubt: the one among them that `best_file` chooses, and any that
+       equal it. If none does, one is overwritten only after the others, so that two copies are complete at all times.
 
     A copy that a crash has torn is never a source. All other copies are overwritten. An out-of-band edit in one of
     them is first saved as a conflict copy.
@@ -174,13 +175,14 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     source = min(sources)
     unkept = () if judged.split else direction.sinks  # `_decided` has already dealt with the losers
     await require_same_name(healing, source, unkept, found)
-    edited = list[int]()
+    edited, postponed = list[int](), set[int]()
     if healing.in_doubt(Kind.DATA, sources):
-        chosen = _clean_majority(healing, sources) or {best_file(healing.copies, sources)}
-        source = min(chosen)
-        edited += await _changed_since_doubt(healing, source, sources - chosen)
-        sinks |= sources - chosen
-        sources = chosen
+        source = best_file(healing.copies, sources)
+        edited += await _changed_since_doubt(healing, source, sources - {source})
+        differing = sources - {source} - await _confirm_equal(healing, source, sources - {source})
+        sources, sinks = sources - differing, sinks | differing
+        if len(sources) == 1 and len(differing) > 1:
+            postponed = {max(differing)}
     behind_and_edited, equal = await _check_edited_sinks(healing, source, unkept)
     edited += behind_and_edited
     for child in edited:
@@ -195,26 +197,39 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     await healing.journal_heal_targets(healing.gfid, sources, sinks)
     await healing.blame(Kind.DATA, sources, sinks)
     settled = not judged.split and not healing.in_doubt(Kind.DATA, sources)
-    rewriting = DataCopier(healing, source, sinks, settled)
+    rewriting = DataCopier(healing, source, sinks - postponed, settled)
     await rewriting.run()
     await rewriting.rewrite_corrupt()
     await healing.clear_pending(Kind.DATA, sources | rewriting.sinks)
     healing.seconds_left = math.inf
+    if postponed:
+        await healing.reload()
+        return await heal_data(healing, found)
     _raise_for_unhealed(healing, rewriting.errors)
     return True
 
 
-def _clean_majority(healing: HealContext, unblamed: set[int]) -> set[int]:
-    """Return the copies without a dirty flag if they are a majority, as after one link broke under an eager lock.
+async def _confirm_equal(healing: HealContext, source: int, others: Collection[int]) -> set[int]:
+    """Return the `others` that already have the source's contents, after giving them its times and syncing them.
 
-    Overwriting them would make the file unavailable to the client that reaches only them. After a power loss, or if the
-    sizes differ, the absence of a flag proves nothing.
+    Most dirty flags are left between two writes. Overwriting equal copies would leave only one complete, and make the
+    file unavailable to clients that do not reach it.
     """
-    afr, dirty = healing.afr, {child for child in unblamed if healing.in_doubt(Kind.DATA, [child])}
-    sizes = {healing.copies[child].iatt.size for child in unblamed}
-    if afr.unclean.children or len(sizes) > 1 or is_unsettled(unblamed, dirty, afr.replicas.quorum):
+    size = healing.copies[source].iatt.size
+    files = {child: healing.copies[child].iatt for child in (source, *sorted(others))}
+    files = {child: iatt for child, iatt in files.items() if iatt.size == size}
+    if len(files) < 2:
         return set()
-    return unblamed - dirty
+    try:
+        groups = (await compare_bytes(healing.afr, healing.call, files)).groups
+    except OSError as error:
+        if error.errno not in READ_ERRNOS:
+            raise
+        return set()
+    equal = await healing.restore_times(source, next(group for group in groups if source in group) - {source})
+    if healing.afr.ensure_durability and equal:
+        equal &= await healing.done_on({source, *equal}, Translator.fsync, healing.call, Fd(healing.gfid, os.O_RDWR), 0)
+    return equal
 
 
 async def _torn_sources(healing: HealContext, sources: frozenset[int]) -> frozenset[int]:

@@ -466,9 +466,6 @@ async def heal_one_entry(healing: HealContext, name: bytes, found: Callable[[Gfi
 
 
 async def _begin(healing: HealContext, found: Callable[[Gfid], None]) -> DirectoryHeal:
-    if healing.afr.strict_reads and healing.away and healing.directed(Kind.ENTRY).split:
-        # A merge could undo a change, and strict reads would then trust it. See `require_ordered_entries`.
-        raise HealDeferred(f"{healing.names(healing.away)} must be online first: the other replicas blame each other")
     if await protect_if_archived(healing):
         journal = await merged_journal(healing.afr, healing.call, healing.gfid)
     else:
@@ -536,7 +533,10 @@ class DirectoryHeal:
             await self._let_other_tasks_run(QUICK_STEP if len(holding) == 1 else 1)
             if len(holding) > 1:
                 await self._separate_gfids(name, holding)
-            plan = await self.judge.run(plan_entry(self.judge.entry(name, holding)))
+            entry = self.judge.entry(name, holding)
+            if entry.is_undecidable:
+                raise HealDeferred(f"{_text(name)}: {self.healing.names(self.healing.away)} must be online first")
+            plan = await self.judge.run(plan_entry(entry))
             if isinstance(plan, Split):
                 self.undecided[name] = self.holders.pop(name)
                 why = "the copies have different objects" + (f"; {plan.undecided}" if plan.undecided else "")

@@ -37,7 +37,7 @@ from volgraph.graph.errors import ReplicasDiffer
 
 from ..quorum import combined_error
 from ..read.inode_read import good_copies, quorum_copies
-from ..read.inspection import readable_copies
+from ..read.inspection import ABSENT, readable_copies
 from ..read.readdir import JoinedListing
 from ..replica_set import ReplicaSet
 from ..replicas import Replicas
@@ -157,11 +157,16 @@ class OpenFiles:
     def opened(self, outcomes: Sequence[Outcome[Acknowledged]], good: frozenset[int]) -> Acknowledged:
         """Return the reply to an open, or raise an error unless a quorum that includes a good replica succeeded.
 
-        A good replica's error is preferred, since a stale one may lack the object.
+        A good replica's error is preferred, since a stale one may lack the object. With `strict-reads` that one counts
+        towards the quorum, because a read heals it if necessary.
         """
         index = self._afr.replicas.index
         opened = {index[outcome.child] for outcome in outcomes if outcome.ok}
-        if not self._afr.replicas.quorum.met(opened) or not opened & good:
+        lacking = {index[outcome.child] for outcome in outcomes if outcome.errno in ABSENT} - good
+        if (
+            not self._afr.replicas.quorum.met(opened | lacking if self._afr.strict_reads else opened)
+            or not opened & good
+        ):
             refused = [outcome for outcome in outcomes if not outcome.ok and index[outcome.child] in good]
             raise combined_error(refused or outcomes)
         return Acknowledged()

@@ -156,16 +156,6 @@ def _no_quorum(afr: ReplicaSet, gfid: Gfid) -> ReplicasDiffer:
     return ReplicasDiffer(f"{afr.name}: too few copies of {gfid.text} are known to be good")
 
 
-def require_ordered_entries(afr: ReplicaSet, gfid: Gfid, directory: Inspection) -> None:
-    """With `strict-reads`, raise EIO if the reachable copies of a directory cannot decide a name on which they differ.
-
-    That is so if they all are blamed and another replica is unreachable. Blame has no order, so only that replica knows
-    which of them it has healed since.
-    """
-    if afr.strict_reads and directory.split and len(directory.copies) < len(afr.children):
-        raise _no_quorum(afr, gfid)
-
-
 def may_be_undone(afr: ReplicaSet, inspection: Inspection) -> bool:
     """Return whether the copies may show an unconfirmed change that a later reader would not see.
 

@@ -47,7 +47,7 @@ from ..reconcile.queries import OverBudget, Prober, read_entry, reader_view
 from ..replica_set import ReplicaSet
 from ..replicas import QUICK_BYTES_MAX, Inspection
 from .fast_path import fast_enoent, fast_lookup
-from .inode_read import good_copies, may_be_undone, quorum_attributes, require_ordered_entries
+from .inode_read import good_copies, may_be_undone, quorum_attributes
 from .inspection import (
     ABSENT,
     copies_of,
@@ -474,8 +474,6 @@ async def _holders(
         parent = await inspect(afr, call, loc.parent)
         if not parent.readable:
             raise_no_good_copy(afr, loc.parent)
-        if call.pid >= 0:
-            require_ordered_entries(afr, loc.parent, parent)
         members = [child for child, outcome in outcomes.items() if outcome.ok or outcome.errno in ABSENT]
         directory = reader_view(afr, loc.parent, parent, members)
         if not directory.sources:

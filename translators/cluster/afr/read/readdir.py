@@ -42,7 +42,8 @@ from ..reconcile.entry import DirEntry
 from ..reconcile.queries import reader_view
 from ..replica_set import ReplicaSet
 from .fast_path import alike
-from .inspection import ABSENT, inspect, inspection_of, readable_copies
+from .inode_read import good_copies
+from .inspection import ABSENT, inspect, inspection_of
 from .lookup import lookup
 
 ENTRY_BYTES = 24
@@ -61,7 +62,7 @@ class JoinedListing:
 
     The pass starts on one good replica and stays there, because offsets are specific to each child. Entries that only
     other replicas have come last, with offsets that follow the first replica's last one. With `strict-reads` they are
-    omitted.
+    omitted if the first replica is complete, because a heal may remove what only a minority has.
     """
 
     afr: ReplicaSet
@@ -85,6 +86,8 @@ class JoinedListing:
     """The directory's journal, once it has been read."""
     _good_at_start: frozenset[int] | None = None
     """The replicas that were good when the pass started. Another may be healed after it has been listed."""
+    _first_failed: bool = False
+    """True if the first replica could not finish the listing."""
 
     async def page(
         self,
@@ -114,13 +117,16 @@ class JoinedListing:
             self._seen.update([entry.name for entry in reply.entries])
         if reply.entries:
             self._last_offset = reply.entries[-1].offset
-        if not reply.end or self.afr.strict_reads:  # a heal may remove what only a minority has
+        if not reply.end or (self.afr.strict_reads and self._first_is_complete(fd.gfid)):
             return reply
         if self._others is None:
             self._others = await self._names_of_others(call, fd.gfid)
         if not self._others:
             return reply
         return attrs.evolve(reply, end=False) if reply.entries else self.rest(size, offset)
+
+    def _first_is_complete(self, gfid: Gfid) -> bool:
+        return not self._first_failed and not self.afr.replicas.inodes[gfid].split
 
     async def _visible(self, call: Call, gfid: Gfid, entries: list[Entry]) -> list[Entry]:
         """Drop the healer's own entries from a page of the first replica, and those that the volume has removed."""
@@ -166,18 +172,19 @@ class JoinedListing:
         except OSError as error:
             if error.errno != errno.ENOTCONN or not await self._other_copy_has_the_rest(fd.gfid):
                 raise
+            self._first_failed = True
             return Entries([], end=True)
 
     async def _other_copy_has_the_rest(self, gfid: Gfid) -> bool:
         """Return whether another good replica can supply the rest of the listing.
 
-        A distributed volume with an offline brick lists what it has and then fails.
+        The first may have gone offline. A distributed volume with an offline brick lists what it has and then fails.
         """
         afr = self.afr
-        if self.first not in afr.choice.shared & afr.replicas.up or afr.strict_reads or self._seen is None:
+        if self._seen is None:
             return False
         self.ask_others(gfid)
-        for child in sorted(await readable_copies(afr, afr.replicas.own_call(), gfid) & self._asked.keys()):
+        for child in sorted(await good_copies(afr, afr.replicas.own_call(), gfid) & self._asked.keys()):
             with suppress(OSError):
                 await self._asked[child]
                 return True
@@ -229,6 +236,8 @@ class JoinedListing:
                 entries = {entry.name: entry for entry in await coming}
                 lacking = self._seen - entries.keys()
             except OSError:  # its other entries are listed next time, if it replies then
+                if afr.strict_reads and afr.replicas.inodes[gfid].split:
+                    raise
                 listed = self._so_far[child] if child in afr.choice.shared & afr.replicas.up else ()
                 entries, lacking = {entry.name: entry for entry in listed}, set()
             if lacking and child in afr.replicas.last_readable(gfid):  # a blamed replica is already pending
@@ -267,7 +276,11 @@ async def _checked(afr: ReplicaSet, call: Call, parent: Gfid, entry: Entry) -> E
     try:
         found = await lookup(afr, call.with_xdata(None), Loc(parent=parent, name=entry.name))
     except OSError as error:  # an entry in split-brain is listed, since the operator must resolve it
-        return None if error.errno in ABSENT else Entry(entry.name, entry.offset, entry.kind)
+        if error.errno in ABSENT:
+            return None
+        if afr.strict_reads and len(afr.replicas.up) < len(afr.children):
+            raise  # only the offline replica may know whether it exists
+        return Entry(entry.name, entry.offset, entry.kind)
     return Entry(entry.name, entry.offset, found.iatt.kind >> 12)
 
 

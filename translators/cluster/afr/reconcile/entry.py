@@ -157,6 +157,11 @@ class Directory:
     """The replicas about which the journal has entries. For a source, it is enough that it may have some."""
     in_doubt: bool = False
     """True if a change has an unknown outcome, so that even the sources may differ."""
+    must_not_merge: bool = False
+    """True if all members are blamed while another replica is offline, and `strict-reads` forbids a guess.
+
+    Blame has no order, and only the offline replica knows which member it has healed since.
+    """
     dirty: frozenset[int] = NO_REPLICAS
     """The replicas that carry the pre-op of an entry operation."""
     lacking: frozenset[int] = NO_REPLICAS
@@ -222,6 +227,15 @@ class DirEntry:
         """Return whether no rule can make a non-directory on this replica stale. That needs no query."""
         is_good = child in self.directory.sources and child not in self.missed
         return is_good and not self.directory.in_doubt and not self.name.startswith(PARKED_PREFIX)
+
+    @property
+    def is_undecidable(self) -> bool:
+        """Whether the members differ here, none is known to have the name's last change, and they `must_not_merge`."""
+        directory = self.directory
+        if not directory.must_not_merge:
+            return False
+        current = [child for child in directory.members if not self.has_missed(child)] or directory.members
+        return len({self.objects[child].gfid if child in self.objects else None for child in current}) > 1
 
     @property
     def is_undisputed(self) -> bool:
@@ -781,11 +795,13 @@ def _vote(entry: DirEntry, good: Objects) -> Judging[Objects]:
 
 
 def is_provisional(entry: DirEntry, selection: Selection) -> Judging[bool]:
-    """Return whether the heal of another directory may overturn a selection. A reader must not act on it then.
+    """Return whether a later heal may overturn a selection. A reader must not act on it then.
 
-    That takes replicas that were used apart, and changes of the same object on both.
+    That takes replicas that have each missed a change of the same name or object.
     """
     directory = entry.directory
+    if entry.is_undecidable:
+        return True
     if not selection.versions and directory.lacking and directory.members <= directory.lacking | entry.objects.keys():
         return True  # the volume removed this directory, but it stays whole if it was renamed meanwhile
     if directory.quorum.overlaps or conflict(selection.versions.values()):

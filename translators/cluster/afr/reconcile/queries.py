@@ -41,6 +41,7 @@ def directory_state(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], mem
         sources,
         afr.replicas.quorum,
         in_doubt=not blame.split and any(unknown_outcomes[child] for child in sources),
+        must_not_merge=afr.strict_reads and blame.split and len(members) < len(afr.children),
         dirty=taking_part(copies),
         lacking=members - copies.keys(),
         resyncing=resyncing,
