@@ -4,6 +4,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -173,6 +174,30 @@ def test_waits_for_a_client_that_has_not_reconnected(cluster, spec):
     with volgraph.open_sync(cluster.mirror("abc", {"reconnect-interval": 1000})):
         cluster.start("c")
         assert outstanding(spec) == {("not-in-use", "c")}
+    assert_becomes_healthy(spec)
+
+
+def test_waits_until_a_client_has_reacquired_its_lock(cluster, spec, monkeypatch):
+    monkeypatch.setattr("volgraph.translators.cluster.afr.locks.posix.RETRY_SECONDS", 15)
+    cluster.stop("c")
+    with volgraph.open_sync(spec) as vol, vol.open("/new", "w") as file, file.lock():
+        cluster.start("c")
+        wait_until(lambda: vol.graph.node("c").state.value == "up")  # its first attempt fails: c lacks the file
+        assert_becomes_healthy(spec)
+        cluster.stop("a")
+        file.write(b"still locked")
+        file.fsync()
+
+
+def test_waits_for_a_client_that_has_not_noticed_the_restart(cluster, spec):
+    idle = "import signal, sys, volgraph\nwith volgraph.open_sync(sys.argv[1]): print(flush=True); signal.pause()"
+    client = cluster.spawn(sys.executable, "-c", idle, spec)
+    assert client.stdout.readline()
+    client.send_signal(signal.SIGSTOP)
+    cluster.stop("c")
+    cluster.start("c")
+    assert outstanding(spec) == {("not-in-use", "c")}
+    client.send_signal(signal.SIGCONT)
     assert_becomes_healthy(spec)
 
 

@@ -78,7 +78,7 @@ class Assembly(ReplicaSet):
         salt = self.seams.random.getrandbits(32).to_bytes(4, "big")
         replicas = self.replicas = Replicas(self.name, self.children, self.asked_quorum, self._keys(), salt)
         self.offline_log = OfflineLog(replicas)
-        self.degraded_locks = DegradedLocks(self)
+        self.degraded_locks = DegradedLocks(self, lambda: self.application_locks.unrecovered())
         self.outdated = OutdatedReplicas(replicas, ends_with_heal=self.self_heal_daemon, changed=self._publish_outdated)
         self.stale_markers = StaleMarkers(self)
         clock = self.seams.clock
@@ -93,7 +93,7 @@ class Assembly(ReplicaSet):
         self.transactions = OpenTransactions(self)
         self.files = OpenFiles(self)
         self.caller_locks = CallerLocks(self)
-        self.application_locks = ApplicationLocks(self, self.files, self.caller_locks)
+        self.application_locks = ApplicationLocks(self, self.files, self.caller_locks, self.degraded_locks.update)
         self.content_changes = DataWriter(self, self.transactions, self.files, self.application_locks)
         self.name_changes = EntryWriter(self, self.transactions, self.content_changes.prelock_new_file)
         self.monitor = MembershipMonitor(self, self.update_members, self._update_down_reason)

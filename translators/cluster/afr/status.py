@@ -18,7 +18,7 @@ from volgraph.graph.status.text import moment
 
 from .heal.replica_count import NumberOfCopies
 from .journal import Support, journal_support
-from .membership.clients import not_used_by_all
+from .membership.clients import missing_clients, not_used_by_all
 from .membership.monitor import MembershipMonitor
 from .membership.outdated import has_missed_something, last_change, last_use
 from .membership.reconfigure import COUNTED_MAX, count_files, files, root_names, unmarked_names, were_never_filled
@@ -275,10 +275,15 @@ class AfrStatus(Diagnosable):
             problems += [each async for each in self._possibly_newer()]
             problems += self._offline_in_shared_replicas()
             problems += [each async for each in self._without_journal()]
-        for name in await not_used_by_all(self.afr):
+        unused = await not_used_by_all(self.afr)
+        for name in unused:
             fact = f"a running client is not using replica {name} yet"
             wait = "stop no server yet, and if this persists check that all clients reach it; in a few seconds"
             problems.append(Problem(Code.NOT_IN_USE, name, fact, (check_again(wait),)))
+        for name in () if unused else await missing_clients(self.afr):
+            fact = f"a client of the other servers is not connected to replica {name}"
+            resume = Remedy("if this persists, resume or stop the clients that are suspended")
+            problems.append(Problem(Code.NOT_IN_USE, name, fact, (resume,), Impact.NOTICE))
         return problems
 
     async def _mismatched_disks(self) -> list[Problem]:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import errno
 import math
-from collections.abc import Awaitable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeAlias
@@ -63,7 +63,11 @@ Owner: TypeAlias = tuple[str, bytes, Gfid]
 class ApplicationLocks:
     """The fcntl locks held by the callers of one afr."""
 
-    def __init__(self, afr: ReplicaSet, files: OpenFiles, callers: CallerLocks) -> None:
+    def __init__(
+        self, afr: ReplicaSet, files: OpenFiles, callers: CallerLocks, on_recovery: Callable[[], None]
+    ) -> None:
+        """`on_recovery` is called when the result of `unrecovered` may have changed."""
+        self._on_recovery = on_recovery
         self._afr = afr
         self._files = files
         files.locks = self
@@ -280,6 +284,11 @@ class ApplicationLocks:
             self._catching_up = True
             self._afr.tasks.start_daemon(self._catch_up())
 
+    def unrecovered(self) -> frozenset[int]:
+        """Return the online replicas on which a lock has yet to be reacquired."""
+        locks = (lock for fd in self._fds_to_recover() for lock in self.held.through(fd))
+        return frozenset(child for lock in locks for child in self._afr.replicas.up - lock.on)
+
     def _fds_to_recover(self) -> list[Fd]:
         """Return the fds that have locks and are not fully recovered on some online replica."""
         behind = {fd: slot for fd, slot in self._users.items() if slot.missing & self._afr.replicas.up}
@@ -295,8 +304,10 @@ class ApplicationLocks:
                     for done in [self._start_reopen(fd) for fd in behind[first : first + RECOVERY_BATCH]]:
                         await done
                 if self._fds_to_recover():
+                    self._on_recovery()
                     heard = await self._afr.seams.clock.within(pause, self._news)
                     pause = RETRY_SECONDS if heard else min(2 * pause, RETRY_SECONDS_MAX)
+            self._on_recovery()
         finally:
             self._catching_up = False
 

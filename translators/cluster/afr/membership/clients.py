@@ -15,12 +15,13 @@ import errno
 import fcntl
 import logging
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, Translator, children_first
 from volgraph.graph._attrs import define, field
+from volgraph.graph.admin import Remote, find_all
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.runtime.syscalls import folder_of, runtime_dir
 from volgraph.graph.status import Code, Remedy, one_line, refusal
@@ -125,6 +126,8 @@ RETRY_SECONDS = 0.3
 @define(eq=False)
 class DegradedLocks:
     afr: ReplicaSet
+    unrecovered: Callable[[], frozenset[int]]
+    """Returns the replicas that lack one of the application's locks. They count as unused."""
     _locked: dict[int, frozenset[int]] = field(init=False, factory=dict)
     """By server, the replicas for which a lock was taken there."""
     _servers: Collection[int] = field(init=False, default=())
@@ -135,7 +138,7 @@ class DegradedLocks:
         """Update the locks, without waiting. Call when a replica comes, goes, becomes outdated or is known healed."""
         afr = self.afr
         members, servers = afr.replicas.members, _servers(afr)
-        unused = members.quarantined | members.where(lambda member: member.absent or member.needs)
+        unused = members.quarantined | members.where(lambda member: member.absent or member.needs) | self.unrecovered()
         if any(self._locked.get(server, NO_REPLICAS) - unused for server in servers):
             self._invalidate_cache()
         for server in servers:
@@ -174,6 +177,27 @@ async def not_used_by_all(afr: ReplicaSet) -> tuple[str, ...]:
     return tuple(
         afr.replicas.name_of(replica) for replica, key in keys.items() if any(each.get(key) for each in counts)
     )
+
+
+async def missing_clients(afr: ReplicaSet) -> list[str]:
+    """Return the names of the replicas whose server lacks a client that has registered them with another server.
+
+    A client that is suspended, or has not noticed a restart, takes no degraded-client lock. Servers with standbys are
+    skipped, because their clients may use different hosts.
+    """
+    remotes = find_all((afr.children[server] for server in _servers(afr)), Remote)
+    servers = [node for node, remote in remotes.items() if not remote.standbys]
+
+    async def has_fewer_clients(server: Translator) -> bool:
+        key = KNOWING_KEY + afr.replicas.keys.pending[afr.replicas.index[server]]
+        counts = {node: await _number(afr, node, key) for node in servers}
+        own = counts[server]
+        return own is not None and any(own < (count or 0) for count in counts.values())
+
+    lacking = [server for server in servers if await has_fewer_clients(server)]
+    if lacking:  # a client may be starting or exiting
+        await afr.seams.clock.sleep(RETRY_SECONDS)
+    return [server.name for server in lacking if await has_fewer_clients(server)]
 
 
 async def require_used_by_none(afr: ReplicaSet, child: int) -> None:
