@@ -29,6 +29,7 @@ from tests.proofs.mutants.laggards import LAGGARDS
 from tests.proofs.mutants.locks import LOCKS
 from tests.proofs.mutants.power import POWER
 from tests.proofs.mutants.reading import READING
+from tests.proofs.mutants.several_clients import SEVERAL_CLIENTS
 from tests.proofs.mutants.stand_ins import STAND_INS
 from tests.proofs.mutants.trees import TREES
 
@@ -48,6 +49,7 @@ MUTANTS = tuple(
             *BELOW,
             *BY_HAND_MUTANTS,
             *EDITS,
+            *SEVERAL_CLIENTS,
             *STAND_INS,
             *TREES,
         ),

@@ -11,7 +11,7 @@ import pytest
 import volgraph
 from tests.support.cases import soak_except
 from tests.support.cluster.shared_mirror import mirror, shared_mirror
-from volgraph.testing import OK, REQUEST_LOST, FaultInjector
+from volgraph.testing import FaultInjector
 from volgraph.translators import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -44,18 +44,6 @@ async def missed_by_c(writer):
     await anyio.sleep(5)
 
 
-def break_at(link, request):
-    numbers = itertools.count()
-
-    def decide(moment):
-        if next(numbers) < request:
-            return OK
-        link.go_down()
-        return REQUEST_LOST
-
-    link.watch(decide)
-
-
 @pytest.mark.parametrize("lost", soak_except("abc", ci="a"))
 @pytest.mark.parametrize("state", [being_written, writer_died, write_reached_only_a, missed_by_c])
 async def test_read_survives_loss_of_a_link_at_any_request(state, lost):
@@ -65,7 +53,7 @@ async def test_read_survives_loss_of_a_link_at_any_request(state, lost):
             writer, reader = shared.clients
             await writer.vol.mkdir("/d")
             await state(writer)
-            break_at(reader.links[lost], request)
+            reader.links[lost].break_at(request)
             try:
                 assert await reader.vol.read_bytes("/d/f") in (b"new", b"newer")
                 assert await reader.vol.listdir("/d") == ["f"]

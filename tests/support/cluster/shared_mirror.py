@@ -1,6 +1,7 @@
 """Several clients of one served mirror, on virtual time, with a fault injector on each link."""
 
 import errno
+import itertools
 from collections.abc import Callable
 from contextlib import asynccontextmanager
 from functools import partial
@@ -10,7 +11,7 @@ import attrs
 
 import volgraph
 from tests.support.cluster.served_tree import empty_tree
-from volgraph.testing import OK, FaultInjector, failing
+from volgraph.testing import OK, REQUEST_LOST, FaultInjector, failing
 from volgraph.translators import Afr, Memory, Shard
 
 
@@ -36,6 +37,18 @@ class Link(FaultInjector):
 
     def lose_locks(self):
         self.reset()
+
+    def break_at(self, ordinal, fop=None):
+        """Go down instead of sending a request, counted among all or among those of one fop."""
+        numbers = itertools.count()
+
+        def decide(moment):
+            if fop not in (None, moment.fop) or next(numbers) < ordinal:
+                return OK
+            self.go_down()
+            return REQUEST_LOST
+
+        self.watch(decide)
 
 
 @attrs.define

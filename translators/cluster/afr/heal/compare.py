@@ -129,6 +129,26 @@ async def next_extent(healing: HealContext, child: int, offset: int) -> tuple[in
     return min(start, size), min(end, size)
 
 
+async def copies_equal_to(healing: HealContext, source: int, others: Collection[int]) -> frozenset[int]:
+    """Return the `others` that have the contents of `source`; none if a copy is unreadable. Holes are not read."""
+    files = {child: healing.copies[child].iatt for child in (source, *others)}
+    size, offset, end = files[source].size, 0, 0
+    equal = frozenset(child for child, iatt in files.items() if iatt.size == size)
+    try:
+        while len(equal) > 1 and offset < size:
+            await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+            if offset >= end:
+                offset, end = min([await next_extent(healing, child, offset) for child in sorted(equal)])
+            if length := min(BLOCK_BYTES, size - offset):
+                groups = await group_by_contents(healing.afr, healing.call, files, equal, offset, length)
+                equal, offset = next(group for group in groups if source in group), offset + length
+    except OSError as error:
+        if error.errno not in READ_ERRNOS:
+            raise
+        return frozenset()
+    return equal - {source}
+
+
 def _split_by(values: Mapping[int, object], group: frozenset[int]) -> Sequence[frozenset[int]]:
     """Partition a group of replicas by value."""
     return [

@@ -59,8 +59,8 @@ from ..report import NOWHERE_WHOLE, on_replicas
 from .compare import (
     BLOCK_BYTES,
     CANNOT,
-    READ_ERRNOS,
     compare_bytes,
+    copies_equal_to,
     copy_journal_from_above,
     device,
     group_by_contents,
@@ -194,6 +194,10 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
             ) from error
     sinks -= equal
     sources |= equal
+    if sinks:
+        why = "a change has an unknown outcome" if healing.in_doubt(Kind.DATA, direction.sources) else "stale data"
+        names = healing.afr.name, healing.gfid.text, healing.names(sorted(sinks - postponed)), healing.name(source)
+        log.info("%s: overwriting %s on %s from %s: %s", *names, "split-brain was resolved" if judged.split else why)
     await healing.journal_heal_targets(healing.gfid, sources, sinks)
     await healing.blame(Kind.DATA, sources, sinks)
     settled = not judged.split and not healing.in_doubt(Kind.DATA, sources)
@@ -215,18 +219,7 @@ async def _confirm_equal(healing: HealContext, source: int, others: Collection[i
     Most dirty flags are left between two writes. Overwriting equal copies would leave only one complete, and make the
     file unavailable to clients that do not reach it.
     """
-    size = healing.copies[source].iatt.size
-    files = {child: healing.copies[child].iatt for child in (source, *sorted(others))}
-    files = {child: iatt for child, iatt in files.items() if iatt.size == size}
-    if len(files) < 2:
-        return set()
-    try:
-        groups = (await compare_bytes(healing.afr, healing.call, files)).groups
-    except OSError as error:
-        if error.errno not in READ_ERRNOS:
-            raise
-        return set()
-    equal = await healing.restore_times(source, next(group for group in groups if source in group) - {source})
+    equal = await healing.restore_times(source, await copies_equal_to(healing, source, others))
     if healing.afr.ensure_durability and equal:
         equal &= await healing.done_on({source, *equal}, Translator.fsync, healing.call, Fd(healing.gfid, os.O_RDWR), 0)
     return equal

@@ -163,10 +163,8 @@ class OpenFiles:
         index = self._afr.replicas.index
         opened = {index[outcome.child] for outcome in outcomes if outcome.ok}
         lacking = {index[outcome.child] for outcome in outcomes if outcome.errno in ABSENT} - good
-        if (
-            not self._afr.replicas.quorum.met(opened | lacking if self._afr.strict_reads else opened)
-            or not opened & good
-        ):
+        voters = opened | lacking if self._afr.strict_reads else opened
+        if not self._afr.replicas.quorum.met(voters) or not opened & good:
             refused = [outcome for outcome in outcomes if not outcome.ok and index[outcome.child] in good]
             raise combined_error(refused or outcomes)
         return Acknowledged()

@@ -183,8 +183,11 @@ class JoinedListing:
         afr = self.afr
         if self._seen is None:
             return False
+        # Once the first is offline its blame is unknown, so a stale replica may look good.
+        complete = () if afr.replicas.inodes[gfid].split else self._good_at_start or ()
+        candidates = set(afr.replicas.up if self.first in afr.choice.shared & afr.replicas.up else complete)
         self.ask_others(gfid)
-        for child in sorted(await good_copies(afr, afr.replicas.own_call(), gfid) & self._asked.keys()):
+        for child in sorted(await good_copies(afr, afr.replicas.own_call(), gfid) & candidates & self._asked.keys()):
             with suppress(OSError):
                 await self._asked[child]
                 return True

@@ -247,9 +247,9 @@ LATE_OBJECTS_MAX = 3
 
 
 class InDoubt(OSError):
-    """Nothing was changed, because an earlier change of unknown outcome must be settled first.
+    """Nothing was changed, because it is not known which copies are good, usually after a change of unknown outcome.
 
-    The caller has the object healed, and retries in a transaction that is `settled`.
+    The caller has the object inspected and settled, and retries in a transaction that is `settled`.
     """
 
     def __init__(self) -> None:
@@ -599,13 +599,13 @@ class Transaction:
         if self.steps.abandoned:
             self.error = self.error or fail(errno.ECANCELED, self.afr.name)
             return False
+        if self.good.isdisjoint(self.live) and self._cache_may_be_outdated():
+            self.error = InDoubt()
+            return False
         if self.good and self.good.isdisjoint(self.live):
             index = self.afr.replicas.index  # a stale replica may have failed only because it lacks the object
             of_good = [failure for failure in self.failures if index[failure.child] in self.good]
             self.error = combined_error(of_good or self.failures)
-            return False
-        if not self.good and not self.settled and self.kind is not Kind.ENTRY and self.live - self._stale_on_disk:
-            self.error = InDoubt()  # only the cache rules these copies out, and another client may have healed them
             return False
         if self._incomplete and not self.good:
             self.error = partial_copy_error(self.afr, self._incomplete)
@@ -618,6 +618,16 @@ class Transaction:
         if not self.good:
             self.error = ReplicasDiffer(f"{self.afr.name}: no copy of {self.gfids[0].text} is known to be good")
         return bool(self.good)
+
+    def _cache_may_be_outdated(self) -> bool:
+        """Return whether only the cache rules out the participating copies, which another client may have healed.
+
+        Inspecting them again is safe only on a majority, which includes a replica that stores any blame.
+        """
+        quorum = self.afr.replicas.quorum
+        if self.settled or self.kind is Kind.ENTRY or not (quorum.overlaps and quorum.met(self.live)):
+            return False
+        return bool(self.live - self._stale_on_disk - self.file_arbiters)
 
     # --- pre-op ------------------------------------------------------------------------------------------------------
 

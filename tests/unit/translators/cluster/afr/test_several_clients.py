@@ -141,6 +141,22 @@ async def test_heal_does_not_overwrite_equal_copies_after_a_missed_post_op():
         assert (await two.vol.heal()).clean
 
 
+async def test_settling_a_sparse_file_skips_holes_and_finds_the_difference():
+    async with shared_mirror() as shared:
+        one, two = shared.clients
+        async with await one.vol.open("/image", "w+") as first, await two.vol.open("/image", "r+") as second:
+            await first.pwrite(b"end", 1 << 36)
+            one.apply_only_on("c")
+            with pytest.raises(OSError):
+                await first.pwrite(b"failed", 1 << 35)
+            await second.pwrite(b"start", 0)
+            seen = await second.pread(6, 1 << 35)
+        await two.cut("a")
+        two.links["b"].watch(lambda moment: failing(errno.EIO) if moment.fop == "readv" else OK)
+        async with await two.vol.open("/image") as read_from_c:
+            assert await read_from_c.pread(6, 1 << 35) == seen
+
+
 # --- a reachable majority serves --------------------------------------------------------------------------------------
 
 

@@ -253,7 +253,7 @@ async def test_what_is_known_to_be_good_on_a_laggard_alone_is_read_from_no_other
 
 
 @pytest.mark.both_loops
-async def test_a_listing_that_began_on_a_laggard_ends_in_an_error_and_sends_it_nothing() -> None:
+async def test_listing_that_began_on_a_straggler_continues_elsewhere() -> None:
     async with mirror(laggard_timeout=SOON, read_subvolume="b1") as bench:
         for name in "abc":
             await bench.write(name, b"x")
@@ -264,16 +264,15 @@ async def test_a_listing_that_began_on_a_laggard_ends_in_an_error_and_sends_it_n
         with anyio.fail_after(LONG):
             await bench.create("d")
         asked = len(bench.switches[1].seen)
-        with pytest.raises(OSError) as caught:
-            await bench.top.readdir(bench.call, fd, 1, entries[-1].offset)
+        entries += (await bench.top.readdir(bench.call, fd, 1 << 16, entries[-1].offset)).entries
 
-        assert caught.value.errno == errno.ENOTCONN
+        assert sorted(entry.name for entry in entries) == [b"a", b"b", b"c", b"d"]
         assert len(bench.switches[1].seen) == asked
         gate.open()
 
 
 @pytest.mark.both_loops
-async def test_a_listing_that_hangs_in_the_midst_ends_in_an_error_and_begins_anew_elsewhere() -> None:
+async def test_listing_that_hangs_continues_elsewhere() -> None:
     async with mirror(3, laggard_timeout=SOON, read_subvolume="b1") as bench:
         for name in "abc":
             await bench.write(name, b"x")
@@ -281,15 +280,26 @@ async def test_a_listing_that_hangs_in_the_midst_ends_in_an_error_and_begins_ane
         await bench.top.opendir(bench.call, Loc(ROOT_GFID), fd)
         entries = (await bench.top.readdir(bench.call, fd, 1, 0)).entries
         gate = hung(bench, "readdir")
-        with anyio.fail_after(LONG), pytest.raises(OSError) as caught:
-            await bench.top.readdir(bench.call, fd, 1, entries[-1].offset)
-        assert caught.value.errno == errno.ENOTCONN
-        assert set(afr_of(bench).fencing.fenced) == {1}
         with anyio.fail_after(LONG):
-            entries = (await bench.top.readdir(bench.call, fd, 1 << 16, 0)).entries
+            entries += (await bench.top.readdir(bench.call, fd, 1 << 16, entries[-1].offset)).entries
 
+        assert set(afr_of(bench).fencing.fenced) == {1}
         assert sorted(entry.name for entry in entries) == [b"a", b"b", b"c"]
         gate.open()
+
+
+async def test_listing_does_not_continue_on_a_stale_replica() -> None:
+    async with mirror() as bench:
+        with bench.without(0):
+            for name in "abc":
+                await bench.write(name, b"x")
+        fd = Fd(ROOT_GFID, is_dir=True)
+        await bench.top.opendir(bench.call, Loc(ROOT_GFID), fd)
+        (first,) = (await bench.top.readdir(bench.call, fd, 1, 0)).entries
+        with bench.without(1), pytest.raises(OSError) as caught:
+            await bench.top.readdir(bench.call, fd, 1 << 16, first.offset)
+
+        assert caught.value.errno == errno.ENOTCONN
 
 
 # --- who is not left behind ------------------------------------------------------------------------------------------
