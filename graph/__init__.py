@@ -66,6 +66,7 @@ from .replies import (
 from .runtime.futures import ReadyReply, ReplyFuture
 from .runtime.seams import Seams
 from .runtime.tasks import started
+from .stalls import StallGuard
 from .translator import (
     EVERYTHING,
     Capability,
@@ -167,6 +168,7 @@ __all__ = [
     "Share",
     "Sought",
     "Space",
+    "StallGuard",
     "Stat",
     "State",
     "Target",

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 
-from .admin import Remote, find_all
 from .graph import children_first
 from .runtime.seams import monotonic_here
 from .translator import Translator
@@ -20,7 +19,10 @@ POLL_SECONDS = 0.005
 
 
 class StallGuard:
-    """Before each call to `top`: `if guard.must_wait(): await guard.wait()`."""
+    """Delays calls to `top` after this process was suspended or its event loop was blocked.
+
+    Before each call: `if guard.must_wait(): await guard.wait()`. Do not use it below a translator that takes locks.
+    """
 
     def __init__(self, top: Translator) -> None:
         self._top = top
@@ -28,9 +30,12 @@ class StallGuard:
         self._valid_until = -math.inf
 
     def must_wait(self) -> bool:
+        """Return whether a server below may have ended its session during a stall."""
         now = self._now()
         if now < self._valid_until:
             return False
+        from .admin import Remote, find_all  # imported late: `volgraph.graph` does not need the control plane
+
         if any(remote.session_in_doubt for remote in find_all(children_first(self._top), Remote).values()):
             return True
         self._valid_until = now + RECHECK_SECONDS

@@ -27,6 +27,7 @@ from volgraph.graph import (
     Locked,
     Made,
     ReplyFuture,
+    StallGuard,
     Written,
     cluster_above,
     features_of,
@@ -226,8 +227,18 @@ class WriteBehind(OptIn):
         for done in after:
             await done
         write.sent = True
-        if write.fd.slots[self].error is None:  # writing on would hide the gap behind a plausible size
-            await write_in_full(self.child, write.call, write.fd, write.data, write.offset, write.fd.flags)
+        if write.fd.slots[self].error is not None:  # writing on would hide the gap behind a plausible size
+            return
+        send = partial(write_in_full, self.child, write.call, write.fd, write.data, write.offset, write.fd.flags)
+        try:
+            await send()
+        except OSError as error:
+            stalls = StallGuard(self)
+            if error.errno != errno.ENOTCONN or cluster_above(self) is not None or not stalls.must_wait():
+                raise
+            # The session expired while this process stalled. An fd that has lost an fcntl lock fails with EBADFD.
+            await stalls.wait()
+            await send()
 
     def _finish(self, write: _Write, error: BaseException | None) -> None:
         file: _OpenFile = write.fd.slots[self]

@@ -24,6 +24,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ReplicasDiffer, errno_of, is_outcome_unknown
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.tasks import resume
+from volgraph.graph.stalls import StallGuard
 from volgraph.volspec.errors import printable
 
 from . import abi
@@ -196,6 +197,7 @@ class Device:
     """Settled when the file system is unmounted."""
     _answering: dict[int, RequestHandler] = field(init=False)
     _buffers: Buffers = field(init=False)
+    _stalls: StallGuard = field(init=False)
     _room: list[memoryview] = field(init=False, factory=list)
     """The buffer for the next request. The list is empty if a write has taken over the previous buffer."""
     _busy_poller: BusyPoller = field(init=False)
@@ -211,6 +213,7 @@ class Device:
 
     def __attrs_post_init__(self) -> None:
         self._answering = answering(self.session)
+        self._stalls = StallGuard(self.session.top)
         self._buffers = Buffers(MESSAGE_BYTES_MAX)
         self._busy_poller = BusyPoller(self.file)
         self._interrupts = Interrupts(self.session, lambda unique: self._send(unique, errno.EINTR))
@@ -314,6 +317,8 @@ class Device:
             assert task is not None
             self._waiting[unique] = task
         try:
+            if self._stalls.must_wait():
+                await self._stalls.wait()
             if interrupts.abandoned:
                 await interrupts.wait_for_predecessors(kind, number, body)
             handler, caller = self._answering[kind], session.callers.of(who)

@@ -24,6 +24,7 @@ from volgraph.graph.errors import ReplicasDiffer, with_errno
 from volgraph.graph.running import RunningChanges
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.runtime.seams import monotonic_here
+from volgraph.graph.stalls import StallGuard
 from volgraph.graph.status.text import remedies_of, with_remedies
 
 from ..errors import OTHER_LOOP, StrPath
@@ -83,6 +84,7 @@ class Caller:
     _now: Callable[[], float] = field(init=False)
     checkpoint: Callable[[], Awaitable[None]] = field(init=False)
     """Yields to other tasks. It is chosen once, because anyio would detect the event loop on every call."""
+    _stalls: StallGuard = field(init=False)
     _ended: str = field(init=False, default="")
     _thread: int = field(init=False, factory=get_ident)
     """The thread of the event loop."""
@@ -91,13 +93,14 @@ class Caller:
         random = self.graph.seams.random
         self._now = monotonic_here(self.graph.seams.clock)
         self.checkpoint = anyio.lowlevel.checkpoint if running_loop() is None else partial(asyncio.sleep, 0)
+        self._stalls = StallGuard(self.top)
         self.inspect_graph()
         self.client = f"volume-{random.getrandbits(64):016x}"
         self.call = Call(os.geteuid(), os.getegid(), tuple(os.getgroups()), os.getpid(), self.new_owner(), self.client)
         self.call.attributes = False  # no method here needs pre-op or post-op attributes
 
     def inspect_graph(self) -> None:
-        """Set the hints that depend on the nodes. They affect only speed and fairness."""
+        """Set the hints that depend on the nodes."""
         self.has_remote = any(node.remote for node in self.graph.nodes)
         self.all_remote = all(node.remote or node.below for node in self.graph.nodes)
 
@@ -160,6 +163,8 @@ class Caller:
         self._fops += 1
         if self._fops >= FOPS_BEFORE_YIELD or get_ident() != self._thread:
             return True
+        if self.has_remote and self._stalls.must_wait():
+            return True
         return not self.all_remote and self._now() > self._yield_at
 
     async def yield_now(self) -> None:
@@ -168,6 +173,8 @@ class Caller:
         if get_ident() != self._thread:  # the reply would wake a task on the wrong loop, or none
             raise OSError(errno.EDEADLK, OTHER_LOOP)
         await self.checkpoint()
+        if self.has_remote:
+            await self._stalls.wait()
         if self.graph.top.state is State.DOWN:
             await self.check_for_disks()
         self._fops, self._yield_at = 0, self._now() + SECONDS_BEFORE_YIELD

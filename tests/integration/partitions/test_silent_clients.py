@@ -1,15 +1,17 @@
 """Clients that are suspended or busy, over real sockets."""
 
+import errno
 import os
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
+import anyio
 import pytest
 
 import volgraph
-from tests.support.partitions.cluster import Cluster, mirror_spec
+from tests.support.partitions.cluster import MIRROR, Cluster, mirror_spec, volume_block
 from tests.support.sharing.scene import program, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS
 
@@ -46,6 +48,7 @@ def test_suspended_client_does_not_block_a_directory(cluster):
         other.tell("vol.write_bytes('/one', b'1')")
         with suspended(other.process):
             pool.submit(vol.write_bytes, "/two", b"2").result(HANG_SECONDS)
+        assert other.tell("vol.read_bytes('/two')") == "b'2'"
     assert (vol.read_bytes("/one"), vol.read_bytes("/two")) == (b"1", b"2")
 
 
@@ -72,6 +75,55 @@ async def test_blocked_event_loop_keeps_unwanted_locks_and_calls_in_flight(clust
         await in_flight
         await file.write(b"3")
         assert await vol.read_bytes("/log") == b"123"
+
+
+@pytest.mark.parametrize("loop", ["asyncio", "uvloop", "trio"])
+def test_blocked_event_loop_continues_after_losing_an_eager_lock(cluster, loop):
+    pytest.importorskip(loop)
+    other = cluster.client()
+    spec = mirror_spec(cluster.ports, EAGER, ping=LEASE).replace("reconnect-interval 0.1", "reconnect-interval 600")
+
+    async def main():
+        async with volgraph.open(spec, wait=HANG_SECONDS) as vol, vol.open("/log", "a+b") as file:
+            await file.write(b"1")
+            pool.submit(append_locked, other, b"2").result(HANG_SECONDS)
+            await file.write(b"3")
+            await file.fsync()
+            assert await file.pread(9, 0) == b"123"
+            await vol.mkdir("/new")
+
+    with ThreadPoolExecutor() as pool:
+        options = {"use_uvloop": True} if loop == "uvloop" else {}
+        anyio.run(main, backend="trio" if loop == "trio" else "asyncio", backend_options=options)
+    assert [(cluster.root / name / "log").read_bytes() for name in cluster.ports] == [b"123"] * 3
+
+
+@pytest.mark.anyio
+async def test_blocked_event_loop_cannot_write_under_a_lost_fcntl_lock(cluster):
+    other = cluster.client()
+    with ThreadPoolExecutor() as pool:
+        async with volgraph.open(mirror_spec(cluster.ports, EAGER, ping=LEASE), wait=HANG_SECONDS) as vol:
+            file = await vol.open("/log", "ab")
+            await file.lock().__aenter__()
+            await file.write(b"1")
+            pool.submit(append_locked, other, b"2").result(HANG_SECONDS)
+            with pytest.raises(OSError, check=lambda error: error.errno == errno.EBADFD):
+                await file.write(b"3")
+            file.drop()
+            assert await vol.read_bytes("/log") == b"12"
+
+
+@pytest.mark.anyio
+async def test_deferred_writes_survive_the_loss_of_an_eager_lock(cluster):
+    other = cluster.client()
+    buffered = volume_block("buffered", "performance/write-behind", ["active on"], [MIRROR])
+    spec = mirror_spec(cluster.ports, EAGER, ping=LEASE) + buffered
+    with ThreadPoolExecutor() as pool:
+        async with volgraph.open(spec, wait=HANG_SECONDS) as vol, vol.open("/file", "wb") as file:
+            for byte in range(30):
+                await file.write(bytes([byte]))
+            pool.submit(other.mkdir, "/new").result(HANG_SECONDS)
+    assert other.read_bytes("/file") == bytes(range(30))
 
 
 def test_suspended_process_loses_its_wanted_lock_on_a_shared_volume(tmp_path):
