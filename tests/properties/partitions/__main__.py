@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tests.support.partitions.faults import FAULTS
 from tests.support.partitions.runner import Plan, Violation, run_plan
+from tests.support.partitions.workloads import WORKLOADS
 
 
 def main():
@@ -17,6 +18,7 @@ def main():
     parser.add_argument("--seconds", type=float, default=1200, help="the minimum duration (default: 20 minutes)")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="determines the faults")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=tuple(FAULTS), help="inject only these")
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=tuple(WORKLOADS), help="run only these")
     parser.add_argument("--strict-reads", action="store_true", help="set the option, and check its guarantees")
     parser.add_argument("--options", nargs="+", default=(), metavar="'KEY VALUE'", help="further afr options")
     parser.add_argument("--no-heal-wait", dest="wait_for_heal", action="store_false", help="let outages overlap")

@@ -8,14 +8,15 @@ import random
 import pytest
 
 from tests.support.partitions.history import OK
-from tests.support.partitions.runner import PROGRESS, Plan, Violation, run_plan
+from tests.support.partitions.runner import Plan, Violation, run_plan
+from tests.support.partitions.workloads import WORKLOADS
 
 
 def run_and_check_coverage(plan, directory):
     counts = run_plan(plan, directory)
 
     assert all(counts[fault, OK] for fault in plan.faults), counts
-    for kind in (*PROGRESS, "read", "release", "claim", "delete"):
+    for kind in (*WORKLOADS.values(), "read", "release", "claim", "delete"):
         assert counts[kind, OK] >= len(plan.faults), counts
     assert counts["append", "ENOTCONN"], "no append was interrupted"
     assert counts["acquire", "EEXIST"] + counts["claim", "ENOENT"], "the clients never competed"
@@ -37,15 +38,16 @@ def test_long_history_meets_the_guarantees(strict_reads, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("bug", "fault", "codes"),
+    ("bug", "workload", "fault", "codes"),
     [
-        ("lock_keeps_cached_state", "cut-link", {"lost-increment"}),
-        ("write_ignores_abandoned_change", "interrupt-append", {"torn-record", "lost-record"}),
+        ("lock_keeps_cached_state", "counter", "cut-link", {"lost-increment"}),
+        ("write_ignores_abandoned_change", "log", "interrupt-append", {"torn-record", "lost-record"}),
     ],
 )
-def test_planted_bug_is_found(bug, fault, codes, tmp_path):
-    """The run stops at the first anomaly, usually after one or two faults."""
+def test_planted_bug_is_found(bug, workload, fault, codes, tmp_path):
+    """The run stops at the first anomaly, usually after a few faults."""
+    plan = Plan(10, faults=(fault,) * 60, workloads=(workload,), planted_bug=f"tests.proofs.partitions:{bug}")
     with pytest.raises(Violation) as caught:
-        run_plan(Plan(1, faults=(fault,) * 30, planted_bug=f"tests.proofs.partitions:{bug}"), tmp_path)
+        run_plan(plan, tmp_path)
 
     assert caught.value.codes & codes, caught.value

@@ -1,4 +1,4 @@
-"""A client process: `python -m tests.support.partitions.client SPEC HISTORY_FILE SEED [PLANTED_BUG]`.
+"""A client process: `python -m tests.support.partitions.client SPEC HISTORY_FILE PLAN_AS_JSON`.
 
 It reads commands from stdin, records each in its history, and exits at EOF:
 
@@ -7,6 +7,7 @@ It reads commands from stdin, records each in its history, and exits at EOF:
 """
 
 import errno
+import json
 import logging
 import os
 import pkgutil
@@ -58,12 +59,12 @@ async def next_command():
     return os.read(0, 64).decode()  # the runner awaits each command before it sends the next
 
 
-async def main(spec, history, seed):
+async def main(spec, history, seed, workloads):
     record = Recorder(history, history.stem)
     async with volgraph.open(spec, wait=HANG_SECONDS) as vol, anyio.create_task_group() as tasks:
         client = Client(Workloads(vol, record, random.Random(f"{seed} {history.stem}")))
-        for step in client.workloads.steps:
-            tasks.start_soon(client.repeat, step)
+        for name in workloads:
+            tasks.start_soon(client.repeat, getattr(client.workloads, name))
         while command := await next_command():
             with record(command):
                 await getattr(client, command)()
@@ -78,8 +79,8 @@ class MonotonicFormatter(logging.Formatter):
 
 
 if __name__ == "__main__":
-    spec, history, seed, *bug = sys.argv[1:]
+    spec, history, plan = Path(sys.argv[1]), Path(sys.argv[2]), json.loads(sys.argv[3])
     logging.basicConfig(level=logging.INFO)
     logging.root.handlers[0].setFormatter(MonotonicFormatter(logging.BASIC_FORMAT))
-    with pkgutil.resolve_name(*bug)() if bug else nullcontext():
-        anyio.run(main, Path(spec), Path(history), seed)
+    with pkgutil.resolve_name(plan["planted_bug"])() if plan["planted_bug"] else nullcontext():
+        anyio.run(main, spec, history, plan["seed"], plan["workloads"])

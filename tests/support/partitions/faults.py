@@ -10,10 +10,9 @@ from contextlib import contextmanager
 
 from tests.support.partitions.relay import Direction
 
-APPEND, INCREMENT, WRITE = b"record=", b"counter=", b"register="
 # The program, version and procedure in an RPC header.
 UNLINK, RENAME = (struct.pack(">III", 1298437, 400, procedure) for procedure in (5, 8))
-CHANGES = APPEND, INCREMENT, WRITE, UNLINK, RENAME
+PATTERNS = {"register": b"register=", "counter": b"counter=", "log": b"record=", "mutex": UNLINK, "maildir": RENAME}
 
 FAULTS = {}
 
@@ -23,13 +22,15 @@ def fault(function):
     return function
 
 
-def stall(run, victim, replicas, pattern, direction=Direction.REQUESTS):
-    """Silence these links at the victim's next request with this pattern, and wait for that request."""
+def stall(run, victim, replicas, workload=None, direction=Direction.REQUESTS):
+    """Silence these links at the victim's next change in `workload`, or in a random one if that does not run."""
+    if workload not in run.plan.workloads:
+        workload = run.rng.choice(run.plan.workloads)
     links = [victim.links[name] for name in replicas]
-    with run.record("stall", f"{direction.name} of {replicas} at {pattern}"):
+    with run.record("stall", f"{direction.name} of {replicas} in {workload}"):
         for link in links:
-            link.stall_on(pattern, direction)
-        run.wait(lambda: any(link.triggered for link in links), f"{victim.name} to send {pattern}")
+            link.stall_on(PATTERNS[workload], direction)
+        run.wait(lambda: any(link.triggered for link in links), f"{victim.name} to change the {workload}")
 
 
 @fault
@@ -41,14 +42,14 @@ def cut_link(run, victim, replicas):
 @fault
 def silence_link(run, victim, replicas):
     direction = run.rng.choice([Direction.REQUESTS, Direction.REPLIES, Direction.BOTH])
-    stall(run, victim, replicas[:1], run.rng.choice(CHANGES), direction)
+    stall(run, victim, replicas[:1], direction=direction)
     yield run.clients
 
 
 @fault
 def interrupt_append(run, victim, replicas):
     """An append reaches one replica, and its client loses the other two."""
-    stall(run, victim, replicas[:2], APPEND)
+    stall(run, victim, replicas[:2], "log")
     for name in replicas[:2]:
         victim.links[name].cut()
     yield run.others(victim)
@@ -57,7 +58,7 @@ def interrupt_append(run, victim, replicas):
 @fault
 def cut_client(run, victim, replicas):
     """A client loses all links during a change that has missed one or two replicas."""
-    stall(run, victim, replicas[: run.rng.randint(1, 2)], run.rng.choice(CHANGES))
+    stall(run, victim, replicas[: run.rng.randint(1, 2)])
     for name in replicas:
         victim.links[name].cut()
     yield run.others(victim)
@@ -66,7 +67,7 @@ def cut_client(run, victim, replicas):
 @fault
 def silence_client(run, victim, replicas):
     """All links of a client go silent during a change. Its requests arrive after others have taken its locks."""
-    stall(run, victim, replicas[: run.rng.randint(1, 3)], run.rng.choice(CHANGES))
+    stall(run, victim, replicas[: run.rng.randint(1, 3)])
     for name in replicas:
         victim.links[name].silence()
     yield run.others(victim)
@@ -75,7 +76,7 @@ def silence_client(run, victim, replicas):
 @fault
 def kill_client(run, victim, replicas):
     """A client dies during a change that has missed one or two replicas."""
-    stall(run, victim, replicas[: run.rng.randint(1, 2)], run.rng.choice(CHANGES))
+    stall(run, victim, replicas[: run.rng.randint(1, 2)])
     victim.kill()
     for name in replicas:
         victim.links[name].cut()
@@ -86,7 +87,7 @@ def kill_client(run, victim, replicas):
 @fault
 def freeze_client(run, victim, replicas):
     """A client is suspended while it holds the counter's lock."""
-    stall(run, victim, replicas[:1], INCREMENT)
+    stall(run, victim, replicas[:1], "counter")
     victim.process.send_signal(signal.SIGSTOP)
     victim.links[replicas[0]].restore()
     yield run.others(victim)

@@ -5,6 +5,7 @@ run longer but not weaker. The seed determines the faults, but not the timing.
 """
 
 import itertools
+import json
 import os
 import random
 import subprocess
@@ -22,14 +23,13 @@ from tests.support.partitions.cluster import REPLICAS, active_replicas, mirror_s
 from tests.support.partitions.faults import FAULTS
 from tests.support.partitions.history import History, Recorder
 from tests.support.partitions.relay import LOOPBACK, Relay
-from tests.support.partitions.workloads import DIRECTORIES, INITIAL_FILES
+from tests.support.partitions.workloads import DIRECTORIES, INITIAL_FILES, WORKLOADS
 from tests.support.scenarios.serving import Served
 from tests.support.waiting import HANG_SECONDS
 
 PING_TIMEOUT = 2
 LOCK_GRACE = 3
 POLL_SECONDS = 0.03
-PROGRESS = "write", "increment", "append", "acquire", "deliver"  # one kind of call from each workload
 
 
 @attrs.frozen
@@ -39,6 +39,7 @@ class Plan:
     seed: int
     seconds: float = 0
     faults: tuple[str, ...] = tuple(FAULTS)
+    workloads: tuple[str, ...] = tuple(WORKLOADS)  # the counter's lock also refreshes the state of other files
     strict_reads: bool = False
     options: tuple[str, ...] = ()  # further afr options
     wait_for_heal: bool = True  # between faults; the default write rules guarantee little without it
@@ -65,9 +66,8 @@ class ClientProcess:
     def start(self):
         self.name = next(self._names)
         history = self._directory / "history" / f"{self.name}.jsonl"
-        command = [sys.executable, "-m", "tests.support.partitions.client", self._spec, history, str(self._plan.seed)]
-        if self._plan.planted_bug:
-            command.append(self._plan.planted_bug)
+        plan = json.dumps(attrs.asdict(self._plan))
+        command = [sys.executable, "-m", "tests.support.partitions.client", self._spec, history, plan]
         with (self._directory / f"{self.name}.log").open("wb") as log:
             project = Path(__file__).parents[3]
             self.process = subprocess.Popen(command, bufsize=0, cwd=project, stdin=subprocess.PIPE, stderr=log)
@@ -142,7 +142,7 @@ class Run(ExitStack):
         self.wait(all_completed, missing)
 
     def wait_for_progress(self, clients):
-        self._wait_for_calls(clients, PROGRESS, time.monotonic())
+        self._wait_for_calls(clients, [WORKLOADS[name] for name in self.plan.workloads], time.monotonic())
 
     def command(self, command):
         sent = time.monotonic()

@@ -26,6 +26,8 @@ def message_of(name):
     return name.partition(":")[0]
 
 
+# Each workload, with the kind of call that shows its progress.
+WORKLOADS = {"register": "write", "counter": "increment", "log": "append", "mutex": "acquire", "maildir": "deliver"}
 DIRECTORIES = "/mutex", "/tmp", "/new", "/cur"
 INITIAL_FILES = {"/register": register_value("initial"), "/counter": counter_value(0), "/log": ""}
 
@@ -33,7 +35,6 @@ INITIAL_FILES = {"/register": register_value("initial"), "/counter": counter_val
 class Workloads:
     def __init__(self, vol, record, rng):
         self.vol, self.record, self.rng = vol, record, rng
-        self.steps = self.register, self.counter, self.log, self.mutex, self.maildir
         self._files = {}
 
     @asynccontextmanager
