@@ -22,7 +22,7 @@ import anyio
 import volgraph
 from tests.support.partitions.cluster import REPLICAS, active_replicas
 from tests.support.partitions.history import Recorder
-from tests.support.partitions.workloads import Workloads
+from tests.support.partitions.workloads import INITIAL_FILES, Workloads
 from tests.support.waiting import HANG_SECONDS, until
 
 THINK_SECONDS = 0.6  # the longest pause between two steps of a workload
@@ -47,6 +47,9 @@ class Client:
 
     async def run(self):
         await until(lambda: active_replicas(self.workloads.vol) == set(REPLICAS), "all replicas")
+        if not self.running:
+            for path in INITIAL_FILES:  # caches that all copies are good, which the next fault makes untrue
+                await self.workloads.vol.stat(path)
         self.running = True
 
     async def pause(self):

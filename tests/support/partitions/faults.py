@@ -36,6 +36,7 @@ def stall(run, victim, replicas, workload=None, direction=Direction.REQUESTS):
 @fault
 def cut_link(run, victim, replicas):
     victim.links[replicas[0]].cut()
+    run.wait_for_progress([victim])  # so that the progress of the others follows changes that missed the replica
     yield run.clients
 
 
