@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 import anyio
 import anyio.abc
+import anyio.lowlevel
 
 from ..errors import fail
 from .futures import Awaited, ReplyFuture, running_loop
@@ -315,3 +316,18 @@ def started(answer: Awaitable[R], tasks: Tasks) -> Awaitable[R]:
     if not isinstance(answer, Awaited) and isinstance(answer, Coroutine):  # the first test is faster
         return tasks.start(answer)
     return answer
+
+
+def has_event_loop() -> bool:
+    """Return False if the caller is stepped manually, as fops are in the fault sweeps of the testing kit."""
+    try:
+        anyio.current_time()
+    except RuntimeError:
+        return False
+    return True
+
+
+async def checkpoint() -> None:
+    """Let other tasks run, if there can be any. Long work needs this, since local bricks may never suspend."""
+    if has_event_loop():
+        await anyio.lowlevel.checkpoint()

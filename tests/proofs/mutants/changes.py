@@ -20,6 +20,7 @@ from tests.proofs.mutants.hunts import (
     must,
     optimistic,
     refused,
+    without_settling,
 )
 from tests.proofs.mutants.stage import stage
 from tests.proofs.operations_attributes import SETATTR
@@ -344,7 +345,7 @@ CHANGES = (
         "F21",
         "the pre-op of joined writes is taken back more than once",
         takes_back_more_pre_ops_than_it_made,
-        by_sweep(mirror, WRITEV, 2, faults_max=1),
+        without_settling(by_sweep(mirror, WRITEV, 2, faults_max=1)),
     ),
     Mutant(
         "F22",

@@ -19,6 +19,7 @@ from volgraph.testing.sweeps.invariants import MEANINGS
 from volgraph.testing.sweeps.operations import Operation
 from volgraph.testing.sweeps.sweep import SweepReport, sweep, sweep_heal
 from volgraph.translators.cluster.afr import Afr, journal
+from volgraph.translators.cluster.afr.txn.transaction import Transaction
 
 Hunt = Callable[[], str]
 """Returns what is broken, with the id of the invariant first; "" if nothing is."""
@@ -96,6 +97,16 @@ def without_stamps(hunt: Hunt) -> Hunt:
             return hunt()
 
     return unstamped
+
+
+def without_settling(hunt: Hunt) -> Hunt:
+    """Hunt with transactions that ignore foreign dirty flags, for a bug whose effect their heal would hide."""
+
+    def unsettled() -> str:
+        with mock.patch.object(Transaction, "_unsettled_copies", return_value=frozenset()):
+            return hunt()
+
+    return unsettled
 
 
 def _played(play: Callable[[], Coroutine[Any, Any, None]]) -> str:

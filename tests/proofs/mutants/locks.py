@@ -11,7 +11,7 @@ from unittest import mock
 import anyio
 
 from tests.proofs.lock_histories import ROUGH, lock_history
-from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused
+from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused, without_settling
 from tests.proofs.mutants.stage import stage
 from volgraph.graph import Call, Event, Fd, Flock, Gfid, Graph, Loc, LockCommand, LockType, NewAttributes
 from volgraph.testing.runtime.network import simulated
@@ -335,7 +335,7 @@ LOCKS = (
         "F66",
         "all changes of a client have one lock owner",
         all_changes_have_one_owner,
-        by_scenario(two_changes_that_overtake_each_other),
+        without_settling(by_scenario(two_changes_that_overtake_each_other)),
     ),
     Mutant(
         "F67",

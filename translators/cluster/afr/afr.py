@@ -61,7 +61,7 @@ from .locks.internal import EntryLock, InodeLock
 from .locks.open_fds import NOT_FOR_CHILDREN, Missing, OpenFd
 from .quorum import with_agreed_drift
 from .read.fast_path import afr_features
-from .read.inode_read import read, settle_inode
+from .read.inode_read import read, read_shared_file, settle_inode
 from .read.inspection import nothing_is_pending, readable_copies
 from .read.lookup import hinted_lookup, lookup, lookup_settled, object_at
 from .read.readdir import Ask, Compare, JoinedListing, compare_listed
@@ -294,6 +294,9 @@ class Afr(Assembly):
             await self.files.caught_up(fd)
         if self.replicas.unverified and 0 < self.replicas.unverified.get(fd.gfid, 0) <= QUICK_BYTES_MAX:
             await self.crawler.compare(fd.gfid)
+        if self.may_have_other_clients and not self.strict_reads and not self.transactions.holds_good_copies(fd.gfid):
+            self.files.refuse_lost(fd)
+            return await read_shared_file(self, call, fd, size, offset, flags)
         return await self._read(Translator.readv, call, fd, size, offset, flags)
 
     async def seek(self, call: Call, fd: Fd, offset: int, what: int) -> Sought:

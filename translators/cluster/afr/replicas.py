@@ -45,6 +45,14 @@ QUICK_BYTES_MAX = 64 << 20
 """Larger files are not compared or copied while a caller waits."""
 
 
+Version: TypeAlias = tuple[int, int, int]
+"""A replica, and the mtime and size of its copy of a file."""
+
+
+def version_of(child: int, iatt: Iatt) -> Version:
+    return child, iatt.mtime_ns, iatt.size
+
+
 @define
 class InodeState:
     """This client's cached knowledge of the copies of one object."""
@@ -72,6 +80,8 @@ class InodeState:
     """
     inspected_at: int = 0
     """The value of `Replicas.moment` when the replicas were asked. See `Replicas.expired_at`."""
+    versions: Collection[Version] = ()
+    """For a file: states in which its copies were known to be good."""
 
     def learn(self, inspection: Inspection) -> bool:
         """Cache the result of an inspection. Return False, caching nothing, if a change has outdated it."""
@@ -83,13 +93,14 @@ class InodeState:
         # A change in flight, perhaps by another client, may blame a replica as soon as it ends.
         self.generation = NO_EPOCH if inspection.changing else inspection.generation
         self.inspected_at = inspection.moment
+        self.versions = [version_of(child, copy.iatt) for child, copy in inspection.good.items()]
         return True
 
-    def cache_all_good(self, generation: int, moment: int, copies: frozenset[int]) -> None:
+    def cache_all_good(self, generation: int, moment: int, copies: frozenset[int], version: Version) -> None:
         """Like `learn`, for an inspection that found all of `copies` alike and no counters set."""
         if self.changed_at <= moment:
             self.generation, self.readable, self.split = generation, copies, False
-            self.inspected_at = moment
+            self.inspected_at, self.versions = moment, (version,)
             self.file_arbiters = self.witnesses = self.incomplete = self.in_doubt = NO_REPLICAS
 
 

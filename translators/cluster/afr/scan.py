@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
-import anyio.lowlevel
+import anyio
 
 from volgraph.graph import (
     ROOT_GFID,
@@ -26,6 +26,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.xdata import PATH_KEY
 from volgraph.translators.storage.changelog import DIRTY_KEY, INDEX_GFID_OF_KEY, XATTROP_KEY
 
@@ -102,7 +103,7 @@ class TreeWalk:
         self._last = None
         if not self._waiting:
             raise StopAsyncIteration
-        await anyio.lowlevel.checkpoint()
+        await checkpoint()
         self._last = await self._list(self._waiting[0])
         self._waiting.popleft()  # only now, so that a walk that is resumed after an error misses nothing
         return self._last
@@ -145,7 +146,7 @@ async def visit_objects(children: Sequence[Translator], call: Call, visit: Calla
         for iatt in directory.objects:
             if iatt.gfid not in seen:
                 seen.add(iatt.gfid)
-                await anyio.lowlevel.checkpoint()
+                await checkpoint()
                 await visit(iatt)
 
 

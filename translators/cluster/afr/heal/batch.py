@@ -27,7 +27,6 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
-import anyio.lowlevel
 import attrs
 
 from volgraph.graph import (
@@ -50,6 +49,7 @@ from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import find_all
 from volgraph.graph.features import InlineFile, features_of
 from volgraph.graph.fops import Stamp, stamped
+from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENT_KEY, MISSED_KEY, XATTR_BARRIER_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, page_of
@@ -286,7 +286,7 @@ async def heal_batch(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tu
             taken += some
             with afr.transactions.released(some):
                 await batch.copy(some)
-            await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+            await checkpoint()
         healed = await batch.clear_pending()
     finally:
         await batch.unlock(batch.files)

@@ -12,11 +12,10 @@ import stat
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-import anyio.lowlevel
-
 from volgraph.graph import SEEK_DATA, SEEK_HOLE, Call, Fd, Gfid, Iatt, Loc, Translator, Xdata, children_first, fan_out
 from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import DAMAGED
+from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.xdata import ENCODED_KEY
 from volgraph.translators.common.baseline import CHECKSUM_BYTES
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
@@ -62,7 +61,7 @@ async def compare_bytes(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) 
     """
     groups = [frozenset(files)] if files else []
     for offset in range(0, min((iatt.size for iatt in files.values()), default=0), BLOCK_BYTES):
-        await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+        await checkpoint()
         length = min(BLOCK_BYTES, min(iatt.size for iatt in files.values()) - offset)
         groups = [part for group in groups for part in await group_by_contents(afr, call, files, group, offset, length)]
         if len(groups) == len(files):
@@ -105,7 +104,7 @@ async def checksums(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) -> M
     """Return the whole-file checksum on each replica. The files must be of equal size."""
     sums = {child: new_checksum() for child in files}
     for offset in range(0, max((iatt.size for iatt in files.values()), default=0), BLOCK_BYTES):
-        await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+        await checkpoint()
         for child, of_piece in (await sums_of_piece(afr, call, files, files, offset, BLOCK_BYTES)).items():
             sums[child].update(of_piece)
     return {child: each.digest() for child, each in sums.items()}
@@ -136,7 +135,7 @@ async def copies_equal_to(healing: HealContext, source: int, others: Collection[
     equal = frozenset(child for child, iatt in files.items() if iatt.size == size)
     try:
         while len(equal) > 1 and offset < size:
-            await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+            await checkpoint()
             if offset >= end:
                 offset, end = min([await next_extent(healing, child, offset) for child in sorted(equal)])
             if length := min(BLOCK_BYTES, size - offset):
@@ -273,7 +272,7 @@ async def is_torn(healing: HealContext, child: int) -> bool:
         while ENCODED_KEY in healing.xattrs[child] and end < files[child].size:
             start, end = await next_extent(healing, child, end)
             for offset in range(start, end, BLOCK_BYTES):
-                await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+                await checkpoint()
                 await sums_of_piece(healing.afr, healing.call, files, files, offset, BLOCK_BYTES)
     except OSError as error:
         if error.errno != errno.EBADMSG:
@@ -291,7 +290,7 @@ async def has_only_damage(healing: HealContext, child: int, good: int) -> bool:
         return False
     files = {each: healing.copies[each].iatt for each in (child, good)}
     for offset in range(0, files[child].size, BLOCK_BYTES):
-        await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+        await checkpoint()
         try:
             groups = await group_by_contents(healing.afr, healing.call, files, frozenset(files), offset, BLOCK_BYTES)
         except OSError as error:

@@ -16,10 +16,9 @@ import time
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 
-import anyio.lowlevel
-
 from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, fail
 from volgraph.graph.helpers import write_in_full
+from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, is_conflict_copy, version_of
 from volgraph.translators.common.missed_changes import LACKED
 
@@ -255,7 +254,7 @@ async def _copy(node: Translator, call: Call, old: Gfid, new: Gfid, size: int) -
     source, target, offset = Fd(old, os.O_RDONLY), Fd(new, os.O_RDWR), 0
     await node.ftruncate(call, target, size)
     while offset < size:
-        await anyio.lowlevel.checkpoint()  # yield, since a local brick may never suspend
+        await checkpoint()
         data = (await node.readv(call, source, min(BLOCK_BYTES, size - offset), offset)).data
         if not len(data):
             raise fail(errno.EIO, f"{node.name} ends at {offset}, not at {size} bytes")

@@ -17,7 +17,6 @@ from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 import anyio
-import anyio.lowlevel
 
 from volgraph.graph import (
     Buffer,
@@ -36,6 +35,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
+from volgraph.graph.runtime.tasks import checkpoint, has_event_loop
 from volgraph.graph.xdata import XATTR_BARRIER_KEY
 from volgraph.translators.common.missed_changes import PreImage
 
@@ -109,6 +109,8 @@ def require_time(healing: HealContext, judged: Direction) -> None:
 
 async def run_shielded(afr: ReplicaSet, heal: Coroutine[Any, Any, R], seconds_left: Callable[[], float]) -> R:
     """Run a heal. If the caller is cancelled, finish it anyway if that takes at most `EXIT_DELAY_SECONDS`."""
+    if not has_event_loop():
+        return await heal
     ended: ReplyFuture[R] = ReplyFuture()
     scope = anyio.CancelScope(shield=True)
 
@@ -514,7 +516,7 @@ class DataCopier:
     async def _copy(self, offset: int, end: int) -> int:
         """Copy up to `end`, or until it is time to let clients write. Return the offset reached."""
         while offset < end and self.sinks:
-            await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+            await checkpoint()
             length = min(BLOCK_BYTES, end - offset)
             differing = await self._differing(offset, length)
             if differing:
@@ -576,7 +578,7 @@ class DataCopier:
         unable = {child for child, outcome in outcomes.items() if outcome.errno in CANNOT}
         self._note({child: outcome for child, outcome in outcomes.items() if child not in unable})
         while start < end and (unable := unable & self._holding(start)):
-            await anyio.lowlevel.checkpoint()
+            await checkpoint()
             zeros = bytes(min(BLOCK_BYTES, end - start))
             await self._write(unable, zeros, start)
             start += len(zeros)

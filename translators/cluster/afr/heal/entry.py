@@ -15,7 +15,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from contextlib import contextmanager, suppress
 from typing import Any
 
-import anyio.lowlevel
 import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Entry, Gfid, Iatt, Loc, ObjectsChanged
@@ -24,6 +23,7 @@ from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.healing import Conflict
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.replies import FILE
+from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.common.cluster import is_conflict_copy
 from volgraph.translators.common.missed_changes import LACKED, PreImage
 from volgraph.volspec.errors import printable
@@ -260,7 +260,7 @@ class Adoption:
             if name in self.damaged or name in self.unusable:
                 self.without_gfid.add(name)
                 continue
-            await anyio.lowlevel.checkpoint()
+            await checkpoint()
             await self._separate_backups(name, kinds, holders)
             await self._adopt(name, kinds, holders.setdefault(name, {}))
         return {name: holding for name, holding in holders.items() if holding}

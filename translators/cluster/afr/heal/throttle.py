@@ -11,11 +11,11 @@ from contextlib import asynccontextmanager
 
 import anyio
 import anyio.abc
-import anyio.lowlevel
 
 from volgraph.graph import Gfid
 from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.seams import Clock
+from volgraph.graph.runtime.tasks import checkpoint
 
 from ..replica_set import ReplicaSet
 
@@ -92,7 +92,7 @@ class Throttle:
             await clock.sleep(pause)
             self._paused = clock.monotonic()
         else:
-            await anyio.lowlevel.checkpoint()
+            await checkpoint()
 
     def _callers_share(self, afr: ReplicaSet, now: float) -> float:
         """Return the callers' share of time for the work since the last pause, in seconds; 0 if they are idle."""

@@ -18,7 +18,7 @@ from volgraph.graph.features import NO_OBJECT, Features, PathQuery, Resolved, fe
 from ..changelog import ZEROS, Keys, without_own
 from ..listing import GLUSTERFS_OWN
 from ..replica_set import ReplicaSet
-from ..replicas import SAME_TIME_NS, Replicas
+from ..replicas import SAME_TIME_NS, Replicas, version_of
 
 
 def afr_features(afr: ReplicaSet) -> Features:
@@ -135,7 +135,8 @@ async def resolve_by_counters(afr: ReplicaSet, call: Call, queries: Sequence[Pat
     for query, found in zip(queries, zip(*replies, strict=True), strict=True):
         iatt = _agreed(afr, everyone, found) if GLUSTERFS_OWN not in query.path else None
         if iatt is not None and iatt is not NO_OBJECT:
-            replicas.inodes[iatt.gfid].cache_all_good(generation, moment, everyone)
+            version = version_of(afr.choice.of(everyone, iatt.gfid), iatt)
+            replicas.inodes[iatt.gfid].cache_all_good(generation, moment, everyone, version)
         results.append(iatt)
     return results
 
@@ -195,8 +196,9 @@ def fast_lookup(
         return None
     if afr.transactions.own_dirty_counts(gfid, moment) or afr.fencing.readable(gfid, good) != good:
         return None
-    replicas.inodes[gfid].cache_all_good(generation, moment, good)
-    answer = outcomes[afr.choice.of(good, gfid)].reply
+    chosen = afr.choice.of(good, gfid)
+    answer = outcomes[chosen].reply
+    replicas.inodes[gfid].cache_all_good(generation, moment, good, version_of(chosen, answer.iatt))
     xdata = afr.unclean.shown(answer.xdata) if gfid == ROOT_GFID else answer.xdata
     return LookedUp(answer.iatt, answer.postparent, without_own(replicas.keys, xdata))
 

@@ -11,7 +11,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TypeVar
 
-from volgraph.graph import Call, Fd, Flock, Gfid, Iatt, Loc, LockType, Translator, fail
+import attrs
+
+from volgraph.graph import Call, Data, Fd, Flock, Gfid, Iatt, Loc, LockType, Translator, fail
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 
 from ..changelog import Kind
@@ -19,7 +21,7 @@ from ..locks.held import held
 from ..locks.internal import EntryLock, InodeLock, Lock
 from ..quorum import Quorum, certain
 from ..replica_set import ReplicaSet
-from ..replicas import Inspection
+from ..replicas import Inspection, version_of
 from .inspection import ABSENT, INSPECTIONS_MAX, inspect, readable_copies, readable_for
 
 # --- changes of unknown outcome ---------------------------------------------------------------------------------------
@@ -214,6 +216,30 @@ async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Tra
         under_way[first] -= 1
     others = await readable_for(afr, call, target, fresh=True) - {first}
     return await _read_with_failover(afr, sorted(others), ask, last)
+
+
+async def read_shared_file(afr: ReplicaSet, call: Call, fd: Fd, size: int, offset: int, flags: int) -> Data:
+    """Read a file that other clients may change. The data may be stale, but never comes from a partial copy.
+
+    A copy that has missed one write still gets the following ones, and a heal overwrites it in place. Either changes
+    its mtime, which comes with the data. The replicas are then inspected again.
+    """
+    asking = call if call.attributes else attrs.evolve(call, attributes=True)
+
+    async def ask(node: Translator) -> tuple[int, Data]:
+        return afr.replicas.index[node], await node.readv(asking, fd, size, offset, flags)
+
+    for attempt in range(INSPECTIONS_MAX):
+        child, reply = await read(afr, call, fd, ask)
+        state = afr.replicas.inodes[fd.gfid]
+        if reply.iatt is None or (version := version_of(child, reply.iatt)) in state.versions:
+            return reply
+        # A file under constant change never matches. It is enough that its copy was good just before and after.
+        if child in await readable_for(afr, call, fd, fresh=True) and (attempt or version in state.versions):
+            if version not in state.versions:
+                state.versions = (version,)
+            return reply
+    raise ReplicasDiffer(f"{afr.name}: the good copies of {fd.gfid.text} keep changing")
 
 
 async def _read_strictly(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]]) -> R:

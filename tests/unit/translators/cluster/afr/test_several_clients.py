@@ -60,6 +60,20 @@ async def test_append_follows_append_that_the_read_replica_missed(stack):
         assert await one.vol.read_bytes("/log") == b"123"
 
 
+@pytest.mark.parametrize("stack", STACKS)
+async def test_reader_without_lock_never_sees_the_hole_of_a_missed_append(stack):
+    async with shared_mirror(stack) as shared:
+        one, two = shared.clients
+        await create(one, {"/log": b"1"})
+        async with await two.vol.open("/log") as reader:
+            assert await reader.pread(9, 0) == b"1"
+            for offline, data in (("a", b"2"), ("", b"3")):
+                await one.cut(offline)
+                async with await one.vol.open("/log", "a") as writer:
+                    await writer.write(data)
+            assert await reader.pread(9, 0) in (b"1", b"12", b"123")
+
+
 # --- unknown outcomes -------------------------------------------------------------------------------------------------
 
 
