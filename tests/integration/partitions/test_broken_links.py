@@ -74,3 +74,16 @@ def test_strict_read_survives_the_loss_of_one_link(cluster):
         cluster.link(two, "a").cut_on(MIRROR_LOCK_REQUEST)
         assert second.read() == b"new"
         assert cluster.link(two, "a").triggered
+
+
+def test_reader_never_sees_a_hole_in_a_replica_that_missed_an_append(cluster):
+    one, two = cluster.client(NO_HEALER), cluster.client(NO_HEALER)
+    reader = cluster.client(NO_HEALER, "read-subvolume a")
+    one.write_bytes("/log", b"first\n")
+    wait_until(lambda: one.heal().clean)
+    with one.open("/log", "a") as first, two.open("/log", "a") as second, reader.open("/log") as file:
+        assert file.pread(99, 0) == b"first\n"
+        cluster.reach(one, "bc")
+        first.write(b"missed\n")
+        second.write(b"last\n")
+        assert file.pread(99, 0) in (b"first\n", b"first\nmissed\n", b"first\nmissed\nlast\n")

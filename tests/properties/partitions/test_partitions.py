@@ -16,7 +16,7 @@ def run_and_check_coverage(plan, directory):
     counts = run_plan(plan, directory)
 
     assert all(counts[fault, OK] for fault in plan.faults), counts
-    for kind in (*WORKLOADS.values(), "read", "release", "claim", "delete"):
+    for kind in (*WORKLOADS.values(), "read", "tail", "release", "claim", "delete"):
         assert counts[kind, OK] >= len(plan.faults), counts
     assert counts["append", "ENOTCONN"], "no append was interrupted"
     assert counts["acquire", "EEXIST"] + counts["claim", "ENOENT"], "the clients never competed"
@@ -37,11 +37,19 @@ def test_long_history_meets_the_guarantees(strict_reads, tmp_path):
     run_and_check_coverage(Plan(random.randrange(10**6), seconds=600, strict_reads=strict_reads), tmp_path)
 
 
+@pytest.mark.soak
+def test_long_history_without_fcntl_locks_meets_the_guarantees(tmp_path):
+    """No lock refreshes the clients' cached state, so they read from stale replicas."""
+    counts = run_plan(Plan(random.randrange(10**6), seconds=300, workloads=("register", "log")), tmp_path)
+
+    assert counts["tail", OK]
+
+
 @pytest.mark.parametrize(
     ("bug", "workload", "fault", "codes"),
     [
         ("lock_keeps_cached_state", "counter", "cut-link", {"lost-increment"}),
-        ("write_ignores_abandoned_change", "log", "interrupt-append", {"torn-record", "lost-record"}),
+        ("write_ignores_abandoned_change", "log", "interrupt-append", {"torn-record", "torn-read", "lost-record"}),
     ],
 )
 def test_planted_bug_is_found(bug, workload, fault, codes, tmp_path):

@@ -89,7 +89,7 @@ def check_counter(ops, final):
 
 
 def check_log(ops, final):
-    """The log has only whole records, each at most once. It has all acknowledged ones, in real-time order."""
+    """Readers see only whole records. The log has each at most once, and all acknowledged ones in real-time order."""
     appends, lines = {op.value: op for op in calls(ops, "append")}, Counter(final.splitlines(keepends=True))
     latest_call = 0
     for line, count in lines.items():
@@ -102,6 +102,10 @@ def check_log(ops, final):
             yield Anomaly("reordered-record", op)
         latest_call = max(latest_call, op.called)
     yield from (Anomaly("lost-record", op) for op in appends.values() if op.ok and op.value not in lines)
+    for op in acknowledged(ops, "tail"):
+        records = op.result.splitlines(keepends=True)[1:]  # the read may start inside a record
+        if "\0" in op.result or not appends.keys() >= set(records):
+            yield Anomaly("torn-read", op)
 
 
 def check_mutex(ops, files):
@@ -141,7 +145,7 @@ def check_maildir(ops, files):
 
 def check_strict_reads(ops, outages_overlap):
     """An existing file is never missing or stale. Reading it fails with EIO only if outages overlap before a heal."""
-    for op in calls(ops, "open", "read", "locked-read", "list", "fetch"):
+    for op in calls(ops, "open", "read", "locked-read", "tail", "list", "fetch"):
         if op.outcome in ("ENOENT", "ESTALE"):
             yield Anomaly("reported-missing", op)
         if op.outcome == "EIO" and not outages_overlap:

@@ -7,6 +7,7 @@ import anyio
 
 WIDTH = 32  # the register and the counter have a fixed size, so that one write replaces the value
 MUTEX_SECONDS = 3
+TAIL_BYTES = 300  # a client reads the log from this far before the end of its own last append
 
 
 def register_value(token):
@@ -69,7 +70,10 @@ class Workloads:
 
     async def log(self):
         padding = "." * self.rng.randrange(40)  # a record that overwrites one of equal length would hide it
-        async with self._kept_open("/log", "a") as file:
+        async with self._kept_open("/log", "a+") as file:
+            if (end := await file.tell()) and self.rng.random() < 0.5:
+                with self.record("tail", max(0, end - TAIL_BYTES)) as op:
+                    op.result = (await file.pread(1 << 20, op.value)).decode()
             with self.record("append", f"record={self.record.unique()}{padding};\n") as op:
                 await file.write(op.value.encode())
 
