@@ -20,7 +20,6 @@ from tests.proofs.mutants.hunts import (
     must,
     optimistic,
     refused,
-    without_settling,
 )
 from tests.proofs.mutants.stage import stage
 from tests.proofs.operations_attributes import SETATTR
@@ -260,6 +259,17 @@ def takes_back_more_pre_ops_than_it_made() -> Iterator[None]:
         yield
 
 
+async def failed_write_after_blame_in_one_transaction() -> None:
+    async with stage(3) as (one,):
+        fd = await one.make(b"f")
+        one.connections[2].go_down()
+        await one.write(fd, b"old")
+        one.connections[1].refuses["writev"] = failing(errno.EIO)
+        await refused(one.write(fd, b"new"))
+        is_dirty = "trusted.afr.dirty" in one.marks(fd.gfid)[0]
+        must(is_dirty, "differences-recorded", "two unblamed copies differ without a dirty flag")
+
+
 def skips_the_pre_op_whoever_is_there() -> AbstractContextManager[object]:
     return mock.patch.object(
         Transaction,
@@ -345,7 +355,7 @@ CHANGES = (
         "F21",
         "the pre-op of joined writes is taken back more than once",
         takes_back_more_pre_ops_than_it_made,
-        without_settling(by_sweep(mirror, WRITEV, 2, faults_max=1)),
+        by_scenario(failed_write_after_blame_in_one_transaction),
     ),
     Mutant(
         "F22",
