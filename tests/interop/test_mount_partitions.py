@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -73,6 +74,29 @@ def test_lock_file_protects_counter_in_another_file(paths):
             paths[1].read_bytes()  # a reader without the lock fills the cache
 
 
+def test_appends_of_two_mounts_stay_whole_across_page_boundaries(paths):
+    records = [letter * 2999 + b"\n" for letter in (b"a", b"b")]
+
+    def append(path, record):
+        with path.with_name("log").open("ab", buffering=0) as log:
+            for _ in range(20):
+                log.write(record)
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(append, paths, records))
+    with paths[0].with_name("log").open("rb") as log:
+        fcntl.flock(log, fcntl.LOCK_SH)
+        assert sorted(log) == sorted(records * 20)
+
+
+def test_reader_sees_each_append_on_its_own_mount(paths):
+    with paths[0].open("ab", buffering=0) as log, paths[0].open("rb", buffering=0) as reader:
+        assert reader.read() == b"0000"
+        for number in range(50):
+            log.write(b"%d" % number)
+            assert reader.read() == b"%d" % number
+
+
 COUNT_IN_MAPPINGS = """
 import fcntl, mmap, sys
 files = [open(path, "r+b") for path in sys.argv[1:]]
@@ -97,7 +121,7 @@ NOBODY = (
 RECORD = "a record that stalls"
 APPEND = f"""
 import fcntl, os, sys
-fd = os.open(sys.argv[2] + "/log", os.O_WRONLY | os.O_APPEND)
+fd = os.open(sys.argv[2] + "/log", os.O_RDWR | os.O_APPEND)  # readable, so that it uses the page cache
 fcntl.lockf(fd, fcntl.LOCK_EX)
 print("locked", flush=True)
 sys.stdin.readline()

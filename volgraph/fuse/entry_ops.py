@@ -149,7 +149,7 @@ class Names:
         if iatt.gfid == call.asked("gfid-req"):  # new file: the kernel queries capabilities before the first write
             made_node.no_capability_until = self.session.cached_until
         try:
-            opened = await self.memory.opened(caller, made_node, fd)
+            opened = await self.memory.opened(caller, made_node, fd, flags)
         except BaseException:
             self.session.nodes.forgotten(made_node.number, 1)  # the kernel gets no entry, so it sends no FORGET
             raise

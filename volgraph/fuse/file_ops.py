@@ -139,14 +139,15 @@ class Files:
         flags = abi.OPEN.unpack_from(body)[0]
         await require_path(self.session, caller, node)
         try:
-            return await self._open(caller, node, flags & abi.FLAGS_OF_FILES)
+            return await self._open(caller, node, flags)
         except PermissionError:
             if not flags & abi.OPEN_FOR_EXEC:
                 raise
         await self.session.top.access(caller.brief, node.loc, os.X_OK)
         return await self._open(self.session.callers.root_for(caller), node, os.O_RDONLY)
 
-    async def _open(self, caller: Caller, node: Node, flags: int) -> bytes:
+    async def _open(self, caller: Caller, node: Node, requested: int) -> bytes:
+        flags = requested & abi.FLAGS_OF_FILES
         fd = Fd(node.gfid, flags)
         try:
             await self.session.top.open(caller.brief, node.loc, flags, fd)
@@ -155,7 +156,7 @@ class Files:
             if error.errno != errno.ESTALE or shared is None:
                 raise
             fd = shared.fd  # the file is unlinked and is being reopened through /proc/self/fd
-        return await self.memory.opened(caller, node, fd)
+        return await self.memory.opened(caller, node, fd, requested)
 
     async def read(self, caller: Caller, node: Node, body: bytes) -> Buffer:
         """Read the whole range, because the kernel treats a short reply as the end of the file."""
@@ -194,6 +195,8 @@ class Files:
                     break  # the next write will get the same error
                 raise
             done += reply.count
+        if file.appends_directly and self.session.outdated is not None:
+            await self.session.outdated.purge(file.node, offset, 0)  # older kernels keep a reader's cached last page
         return abi.WRITTEN.pack(done, 0)
 
     async def flush(self, caller: Caller, node: Node, body: bytes) -> bytes:

@@ -114,6 +114,11 @@ class OpenFile:
     """The call for reads, if the file was opened by a process that its mode does not allow to read it."""
     listed: bool = False
     """True once the volume has begun a listing on this fd."""
+    appends_directly: bool = False
+    """True if writes bypass the page cache, which would split an append at a page boundary.
+
+    Another client's append could land between the pieces. A readable file keeps the cache, which mmap needs.
+    """
 
     @property
     def writable(self) -> bool:
@@ -572,7 +577,7 @@ class SharedMemory:
     session: Session
     _one_at_a_time: asyncio.Lock = field(init=False, factory=asyncio.Lock)
 
-    async def opened(self, caller: Caller, node: Node, fd: Fd) -> bytes:
+    async def opened(self, caller: Caller, node: Node, fd: Fd, flags: int) -> bytes:
         """Register an opened file and return the reply. Raise EBUSY if another mount holds the file's lock."""
         file = self.session.nodes.opened(node, fd)
         file.reader = caller.brief if caller.acts_for else None
@@ -580,7 +585,9 @@ class SharedMemory:
             if name.endswith(ENDINGS):
                 break
         else:
-            return self.session.opened(file)
+            only_appends = flags & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY | os.O_APPEND
+            file.appends_directly = only_appends and any(each.remote for each in self.session.graph.nodes)
+            return self.session.opened(file, direct=file.appends_directly)
         if file.writable:
             try:
                 await self._guard(caller, file)
