@@ -113,6 +113,8 @@ class WriteBehind(OptIn):
     _pending: list[_Write] = attrs.field(init=False, factory=list, repr=False)
     """In the order of their acknowledgement."""
     _files: dict[Gfid, list[_OpenFile]] = attrs.field(init=False, factory=dict, repr=False)
+    _callers_lock: bool = attrs.field(init=False, default=False, repr=False)
+    """An fcntl lock has been requested. It may guard any file, so no write is repeated in a later session."""
     _writes_through: bool = attrs.field(init=False, default=False, repr=False)
     """One of the `TRANSACTION_FOPS` has arrived, so no write is deferred any more."""
 
@@ -169,6 +171,7 @@ class WriteBehind(OptIn):
         return reply
 
     def _lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Locked]:
+        self._callers_lock = True
         if self in fd.slots:
             fd.slots[self].has_locked = True
         return self._after_writes("lk", call, fd, command, flock)
@@ -234,9 +237,10 @@ class WriteBehind(OptIn):
             await send()
         except OSError as error:
             stalls = StallGuard(self)
-            if error.errno != errno.ENOTCONN or cluster_above(self) is not None or not stalls.must_wait():
+            may_have_lost_lock = self._callers_lock or cluster_above(self) is not None
+            if error.errno != errno.ENOTCONN or may_have_lost_lock or not stalls.must_wait():
                 raise
-            # The session expired while this process stalled. An fd that has lost an fcntl lock fails with EBADFD.
+            # The session expired while this process stalled.
             await stalls.wait()
             await send()
 

@@ -78,7 +78,7 @@ class Caller:
     locking: set[Fd] = field(init=False, factory=set)
     """The open files on which a lock has been requested."""
     running_changes: RunningChanges = field(init=False, factory=RunningChanges)
-    """The changes to those files, through any fd."""
+    """The changes to any open file while there are such files, since a lock may guard other files."""
     _fops: int = field(init=False, default=0)
     _yield_at: float = field(init=False, default=0.0)
     _now: Callable[[], float] = field(init=False)
@@ -223,10 +223,10 @@ class Caller:
             self.leaked.append((call, fd))
             warnings.warn(f"unclosed <open File {name!r}>", ResourceWarning, stacklevel=1)
 
-    def changes_ended(self, fd: Fd) -> Awaitable[None]:
-        """Wait for the changes to a locked file, including those whose callers were cancelled."""
+    def changes_ended(self) -> Awaitable[None]:
+        """Wait for the `running_changes`, including those whose callers were cancelled."""
         ended: ReplyFuture[None] = ReplyFuture()
-        self.running_changes.after_object(fd.gfid, partial(ended.resolve, None))
+        self.running_changes.after_client(self.client, partial(ended.resolve, None))
         return ended
 
     def release_leaked(self) -> None:
@@ -237,7 +237,7 @@ class Caller:
     async def _flush_and_release(self, call: Call, fd: Fd) -> None:
         self.locking.discard(fd)
         try:
-            await self.changes_ended(fd)
+            await self.changes_ended()
             with suppress(OSError):
                 await self.top.flush(call, fd)
         finally:

@@ -114,6 +114,7 @@ class File(Unpicklable):
         self._fd = fd
         self._mode = mode
         self._call: Call = caller.call.owned_by(caller.new_owner())
+        self._has_locked = False
         self._call.attributes = mode.append  # only appends need the post-op size
         self._position = 0
         self._end = 0  # the size of the file after the last append
@@ -319,10 +320,10 @@ class File(Unpicklable):
         return Locking(self, flock, LockCommand.WAIT if wait else LockCommand.SET)
 
     async def _change_lock(self, command: LockCommand, flock: Flock) -> None:
-        self._must_flush = True
+        self._must_flush = self._has_locked = True
         if not self.closed:
             self._caller.locking.add(self._fd)
-        await self._caller.changes_ended(self._fd)
+        await self._caller.changes_ended()
         await self._wind(self._top.lk, self._fd, command, flock)
 
     def _start(self, work: Coroutine[Any, Any, R]) -> Awaitable[R]:
@@ -351,7 +352,8 @@ class File(Unpicklable):
         self._top.release(self._fd)
 
     async def _flush_and_unlock(self) -> None:
-        await self._caller.changes_ended(self._fd)
+        if self._has_locked:
+            await self._caller.changes_ended()
         await self._wind(self._top.flush, self._fd)
 
     async def _flush_and_release(self) -> None:
@@ -364,7 +366,7 @@ class File(Unpicklable):
         """Release the fd without flushing, as when the volume is closed."""
         if not self.closed:
             self._mark_closed()
-            self._caller.running_changes.after_object(self._fd.gfid, partial(self._top.release, self._fd))
+            self._caller.running_changes.after_client(self._caller.client, partial(self._top.release, self._fd))
 
     def _mark_closed(self) -> None:
         """Drop the weakref too, so that collecting a closed file runs no code, in which Ctrl-C would be lost."""
@@ -393,12 +395,12 @@ class File(Unpicklable):
     def _change(
         self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
-        """Like `_wind`, but a change to a locked file runs as a task that the unlock waits for.
+        """Like `_wind`, but a change that a lock may guard runs as a task that the unlock waits for.
 
         Translators finish a cancelled change in the background, so only its reply shows when it has ended.
         """
         caller, change = self._caller, self._wind(fop, *args, **kwargs)
-        if not caller.locking or all(fd.gfid != self._fd.gfid for fd in caller.locking):
+        if not caller.locking:
             return change
         reply = self._start(change)
         caller.running_changes.track(reply, (self._call, self._fd))

@@ -126,6 +126,27 @@ async def test_deferred_writes_survive_the_loss_of_an_eager_lock(cluster):
     assert other.read_bytes("/file") == bytes(range(30))
 
 
+@pytest.mark.anyio
+async def test_deferred_writes_are_not_repeated_after_a_lock_file_is_lost(cluster):
+    def overwrite_locked():
+        with other.open("/lock", "r+b") as lock, lock.lock():
+            other.write_bytes("/file", b"next holder")
+
+    other = cluster.client()
+    buffered = volume_block("buffered", "performance/write-behind", ["active on"], [MIRROR])
+    with ThreadPoolExecutor() as pool:
+        async with volgraph.open(mirror_spec(cluster.ports, EAGER, ping=LEASE) + buffered, wait=HANG_SECONDS) as vol:
+            lock, file = await vol.open("/lock", "wb"), await vol.open("/file", "wb")
+            await lock.lock().__aenter__()
+            for _ in range(3):
+                await file.pwrite(b"late", 0)
+            pool.submit(overwrite_locked).result(HANG_SECONDS)
+            with pytest.raises(OSError):
+                await file.close()
+            lock.drop()
+    assert other.read_bytes("/file") == b"next holder"
+
+
 def test_suspended_process_loses_its_wanted_lock_on_a_shared_volume(tmp_path):
     spec = write_mirror_spec(tmp_path)
     shorten_lease = "from volgraph.translators.protocol.client import client; client.LEASE_SECONDS = 1"
