@@ -11,7 +11,7 @@ import attrs
 
 import volgraph
 from tests.support.cluster.served_tree import empty_tree
-from volgraph.testing import OK, REQUEST_LOST, FaultInjector, failing
+from volgraph.testing import OK, REQUEST_LOST, FaultInjector, SimNetwork, failing
 from volgraph.translators import Afr, Memory, Shard
 
 
@@ -20,12 +20,17 @@ def mirror(name, children, **options):
     return Afr(name, children, **{"read_subvolume": children[0].name, "self_heal_daemon": False, **options})
 
 
+BLOCK_BYTES = 1 << 16
+
 # In each stack, the bricks a, b and c form one mirror, and reads go to a.
 STACKS = {
     "flat": ("abc", lambda links, **options: mirror("top", links, **options)),
     "nested": ("abcde", lambda links, **options: mirror("top", [mirror("in", links[:3]), *links[3:]], **options)),
     "only child": ("abc", lambda links, **options: mirror("top", [mirror("in", links)], **options)),
-    "sharded": ("abc", lambda links, **options: Shard("shard", [mirror("top", links, **options)])),
+    "sharded": (
+        "abc",
+        lambda links, **options: Shard("shard", [mirror("top", links, **options)], shard_block_size=BLOCK_BYTES),
+    ),
 }
 
 
@@ -78,6 +83,7 @@ class MirrorClient:
 class SharedMirror:
     clients: list[MirrorClient]
     bricks: dict[str, Memory]
+    network: SimNetwork
 
     def versions(self, path):
         """Return the distinct contents of a file on the bricks."""
@@ -88,7 +94,7 @@ class SharedMirror:
 async def shared_mirror(stack="flat", clients=2, **options):
     names, build = STACKS[stack]
     async with empty_tree() as tree:
-        shared = SharedMirror([], {name: Memory(name) for name in names})
+        shared = SharedMirror([], {name: Memory(name) for name in names}, tree.network)
         for brick in shared.bricks.values():
             await tree.serve(brick)
         for number in range(clients):

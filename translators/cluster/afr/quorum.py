@@ -269,6 +269,8 @@ def later_than_accusers(copies: Mapping[int, Copy]) -> frozenset[int]:
     """
     later = NO_REPLICAS
     for child, copy in copies.items():
+        if copy.record.dirty[Kind.DATA]:
+            continue  # it may have a change of unknown outcome that a heal has discarded
         if copy.iatt.is_file and copy.iatt.size and not copy.record.accuses and not any(copy.record.incomplete):
             times = [copies[other].iatt.mtime_ns for other in accusers(copies, child)]
             if times and copy.iatt.mtime_ns > max(times) + CLOCKS_DIFFER_NS:

@@ -80,6 +80,8 @@ class InodeState:
     """
     inspected_at: int = 0
     """The value of `Replicas.moment` when the replicas were asked. See `Replicas.expired_at`."""
+    settled_at: int = 0
+    """The value of `Replicas.moment` when unknown outcomes were last looked for. See `Replicas.locked_at`."""
     versions: Collection[Version] = ()
     """For a file: states in which its copies were known to be good."""
 
@@ -225,6 +227,8 @@ class Replicas:
     """
     expired_at: int = field(init=False, default=0)
     """The `moment` of the last `expire_all`. Reads do not rely on an inspection that started earlier."""
+    locked_at: int = field(init=False, default=0)
+    """The `moment` when an application last got a lock. Its next read of each file first settles unknown outcomes."""
     inodes: Inodes[InodeState] = field(init=False, factory=lambda: Inodes(InodeState))
     under_way: set[InFlightChange] = field(init=False, factory=set)
     """Changes that have their own transaction, until its last step completes."""
@@ -377,6 +381,10 @@ class Replicas:
         """Like `expire`, for every object."""
         self.moment += 1
         self.expired_at = self.moment
+
+    def lock_granted(self) -> None:
+        self.moment += 1
+        self.locked_at = self.moment
 
     def _changed(self, gfid: Gfid) -> InodeState:
         state = self.inodes[gfid]

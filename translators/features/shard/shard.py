@@ -720,7 +720,8 @@ class Shard(Translator):
 
         The block is longer than the recorded size while a GlusterFS client appends, because that client takes no lock
         and updates the size afterwards. If the update never comes, the writer has died. Its bytes are then added to the
-        size here; otherwise they would hide an equal number of bytes appended later.
+        size here; otherwise they would hide an equal number of bytes appended later. But if they fill the block, they
+        may be only the first part of a write, and are discarded.
         """
         found: list[Any] = await self._blocks.run_concurrently((self._size(call, fd), self._iatt(call, fd)))
         size, waited_for = found[0], min(found[1].size, block_size)
@@ -734,6 +735,10 @@ class Shard(Translator):
             waited_for = min(waited_for, first_length)  # the file may have been truncated
             if waited_for <= size.length:
                 return size, first_length
+            if clock.monotonic() >= deadline and waited_for == block_size <= size.length + MESSAGE_BYTES:
+                log.info("%s: discarding an unfinished write after byte %d of %s", self.name, size.length, fd.gfid.text)
+                await self.child.ftruncate(call.with_xdata(None), fd, size.length)
+                return size, size.length
             if clock.monotonic() >= deadline:
                 return await self._grow(call, fd, size, Size(waited_for - size.length)), first_length
             await clock.sleep(pause)

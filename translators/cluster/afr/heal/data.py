@@ -37,7 +37,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.runtime.tasks import checkpoint, has_event_loop
 from volgraph.graph.xdata import XATTR_BARRIER_KEY
-from volgraph.translators.common.missed_changes import PreImage
+from volgraph.translators.common.missed_changes import PreImage, ours
 
 from ..changelog import CONTENTS, Kind
 from ..journal import is_stamped, matches_journal
@@ -201,7 +201,7 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
         names = healing.afr.name, healing.gfid.text, healing.names(sorted(sinks - postponed)), healing.name(source)
         log.info("%s: overwriting %s on %s from %s: %s", *names, "split-brain was resolved" if judged.split else why)
     await healing.journal_heal_targets(healing.gfid, sources, sinks)
-    await healing.blame(Kind.DATA, sources, sinks)
+    await healing.blame(Kind.DATA, sources, sinks, {CONTENTS: ours(healing.gfid)})
     settled = not judged.split and not healing.in_doubt(Kind.DATA, sources)
     rewriting = DataCopier(healing, source, sinks - postponed, settled)
     await rewriting.run()

@@ -283,7 +283,7 @@ class CallerLocks:
                 await (asking.wait_in_turn() if isinstance(lock, FcntlLock) else asking.wait_in_order())
             if not waiter.gave_up and replicas.quorum.met(asking.granted.on(replicas)):
                 try:
-                    await self._revalidate(lock)
+                    await self._revalidate(lock, wait)
                 except Exception:  # a bug in a child
                     await asking.give()
                     raise
@@ -299,12 +299,15 @@ class CallerLocks:
         granted.reply = asking.outcomes[granted.children[0]].value
         return granted
 
-    async def _revalidate(self, lock: Lock) -> None:
+    async def _revalidate(self, lock: Lock, wait: bool) -> None:
         """Make the new holder of a lock see every write of its previous holder, which may have missed a replica.
 
         A lock on an open file may guard other files too, such as a database's journal or the blocks of a sharded file,
         and those may be on another mirror of the volume. A mirror above locks only what it changes, and sends
         `SETTLE_KEY` when it needs that. Entry locks need nothing, because every lookup asks all replicas.
+
+        Settling an unknown outcome may wait for another client. For a request that must not `wait`, and for other
+        files, that is left to the first read.
         """
         afr, gfid = self._afr, lock.target.gfid
         if isinstance(lock, EntryLock):
@@ -316,7 +319,9 @@ class CallerLocks:
         for mirror in afr.afrs_in_graph:
             if mirror.may_have_other_clients:
                 mirror.replicas.expire_all()
-        if not afr.replicas.known_readable(gfid):
+            if isinstance(lock, FcntlLock):
+                mirror.replicas.lock_granted()
+        if wait and not afr.replicas.known_readable(gfid):
             with suppress(OSError):  # the lock is valid regardless, and the holder's next read meets the same error
                 await settle_inode(afr, gfid)
 

@@ -30,7 +30,7 @@ from .inspection import ABSENT, INSPECTIONS_MAX, inspect, readable_copies, reada
 
 async def settle_inode(afr: ReplicaSet, gfid: Gfid) -> None:
     """Heal an object if a change of its data or metadata has an unknown outcome, so that the caller can build on it."""
-    call, quorum = afr.replicas.own_call(), afr.replicas.quorum
+    call, quorum, moment = afr.replicas.own_call(), afr.replicas.quorum, afr.replicas.moment
     try:
         inspection = await inspect(afr, call, gfid)
         if inspection.unsettled(quorum):
@@ -42,6 +42,16 @@ async def settle_inode(afr: ReplicaSet, gfid: Gfid) -> None:
         return  # an open file without a name cannot be healed
     if kinds := inspection.unsettled(quorum):
         await afr.healer.heal_now(gfid, kinds)
+    afr.replicas.inodes[gfid].settled_at = moment
+
+
+async def _inspect_for_read(afr: ReplicaSet, call: Call, target: Loc | Fd) -> frozenset[int]:
+    """Return the good copies. An open file is settled first if an application has taken a lock, which may guard it."""
+    is_open_file = isinstance(target, Fd) and not target.is_dir and call.pid >= 0
+    state = afr.replicas.inodes.known(target.gfid)
+    if is_open_file and (state.settled_at if state else 0) < afr.replicas.locked_at:
+        await settle_inode(afr, target.gfid)
+    return await readable_for(afr, call, target)
 
 
 @asynccontextmanager
@@ -198,7 +208,7 @@ async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Tra
     """Call `ask` on one good copy of `target`, and on the next if that fails."""
     if afr.strict_reads:
         return await _read_strictly(afr, call, target, ask)
-    good = afr.replicas.known_readable(target.gfid) or await readable_for(afr, call, target)
+    good = afr.replicas.known_readable(target.gfid) or await _inspect_for_read(afr, call, target)
     first = afr.choice.of(good, target.gfid)
     under_way = afr.choice.under_way
     under_way[first] += 1

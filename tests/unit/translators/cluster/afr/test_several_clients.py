@@ -5,8 +5,8 @@ import errno
 import anyio
 import pytest
 
-from tests.support.cluster.shared_mirror import STACKS, shared_mirror
-from volgraph.testing import OK, failing
+from tests.support.cluster.shared_mirror import BLOCK_BYTES, STACKS, shared_mirror
+from volgraph.testing import OK, REPLY_LOST, failing
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -74,6 +74,31 @@ async def test_reader_without_lock_never_sees_the_hole_of_a_missed_append(stack)
             assert await reader.pread(9, 0) in (b"1", b"12", b"123")
 
 
+async def test_nonblocking_lock_does_not_wait_for_a_silent_writer_of_another_range():
+    async with shared_mirror() as shared:
+        one, two = shared.clients
+        await create(one, {"/f": b"old"})
+        async with await one.vol.open("/f", "r+") as first, await two.vol.open("/f", "r+") as second, first.lock(0, 3):
+            await first.write(b"new")
+            shared.network.freeze("client-0", 4)
+            with anyio.fail_after(1):
+                async with second.lock(50, 1, wait=False):
+                    pass
+
+
+async def test_lock_file_outlasts_a_cancelled_write_to_another_file():
+    async with shared_mirror("sharded") as shared:
+        one, _ = shared.clients
+        await create(one, {"/f": b"", "/lock": b""})
+        async with await one.vol.open("/f", "r+") as data, await one.vol.open("/lock", "r+") as lock:
+            for name in shared.bricks:
+                shared.network.set_latency("client-0", name, 0.05)
+            async with lock.lock():
+                with anyio.move_on_after(0.01):
+                    await data.write(b"new")
+            assert shared.versions("/f") == {b"new"}
+
+
 # --- unknown outcomes -------------------------------------------------------------------------------------------------
 
 
@@ -96,15 +121,47 @@ async def test_failed_append_is_whole_or_absent(stack, reaches, offline):
 
 
 @pytest.mark.parametrize("stack", STACKS)
-async def test_lock_holder_reads_the_settled_outcome(stack):
+@pytest.mark.parametrize(("locked", "wait"), [("/log", True), ("/log", False), ("/lock", True)])
+async def test_lock_holder_reads_the_settled_outcome(stack, locked, wait):
     async with shared_mirror(stack) as shared:
         one, two = shared.clients
-        await create(one, {"/log": b"first\n"})
+        await create(one, {"/log": b"first\n", "/lock": b""})
         async with await one.vol.open("/log", "a") as first, await two.vol.open("/log", "r+") as second:
             await fail_append(one, first, "c")
-            async with second.lock():
+            async with await two.vol.open(locked, "r+") as lock, lock.lock(wait=wait):
                 await second.pwrite(b"last\n", len(await second.read()))
         assert await two.vol.read_bytes("/log") in WHOLE_OR_ABSENT
+
+
+@pytest.mark.parametrize("offline", ["", "c"])
+async def test_discarded_overwrite_is_not_taken_for_a_restored_file(offline):
+    async with shared_mirror() as shared:
+        one, two = shared.clients
+        await create(one, {"/f": b"old"})
+        await two.cut(offline)
+        async with await one.vol.open("/f", "r+") as first, await two.vol.open("/f", "r+") as second:
+            one.apply_only_on("c")
+            if not offline:  # b gets the write too, but its reply is lost
+                one.links["b"].watch(lambda moment: REPLY_LOST if moment.fop == "writev" else OK)
+            with pytest.raises(OSError):
+                await first.write(b"new")
+            async with second.lock():
+                seen = await second.read()
+        await two.cut("")
+        assert (await two.vol.heal()).clean
+        assert shared.versions("/f") == {seen}
+
+
+async def test_failed_append_across_shard_blocks_leaves_no_part():
+    async with shared_mirror("sharded") as shared:
+        one, two = shared.clients
+        await create(one, {"/log": b"first\n"})
+        async with await one.vol.open("/log", "a") as first, await two.vol.open("/log", "a") as second:
+            one.apply_only_on("", "create")  # of the second block
+            with pytest.raises(OSError):
+                await first.write(b"x" * BLOCK_BYTES)
+            await second.write(b"last\n")
+        assert await two.vol.read_bytes("/log") == b"first\nlast\n"
 
 
 async def test_queued_append_waits_until_the_failed_one_is_settled():
