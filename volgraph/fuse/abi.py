@@ -189,6 +189,8 @@ GETATTR_BY_FILE = 1 << 0
 SET_MODE, SET_UID, SET_GID, SET_SIZE, SET_ATIME, SET_MTIME, SET_BY_FILE, SET_ATIME_NOW, SET_MTIME_NOW = (
     1 << bit for bit in range(9)
 )
+WRITE_KILL_SUIDGID = 1 << 2
+"""The writer lacks CAP_FSETID."""
 SET_KILL_SUIDGID = 1 << 11
 """Clear the set-id bits: this is a chown, or a truncate by a process without CAP_FSETID."""
 WRITE_FROM_CACHE = 1 << 0

@@ -85,7 +85,7 @@ def answering(session: Session) -> dict[int, RequestHandler]:
         Locks(session),
         SharedMemory(session),
     )
-    names, files = Names(session, memory), Files(session, locks, memory)
+    names, files = Names(session, memory), Files(session, locks, memory, attributes)
     return {
         Request.LOOKUP: names.lookup,
         Request.GETATTR: attributes.getattr,

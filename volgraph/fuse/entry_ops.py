@@ -443,6 +443,11 @@ class Attributes:
             return await self.session.top.fsetattr(caller.full, node.opened[-1].fd, new)
         return await self.session.top.setattr(caller.full, node.loc, new)
 
+    async def before_direct_write(self, caller: Caller, node: Node) -> None:
+        """Clear set-id bits for a writer without CAP_FSETID. No SETATTR precedes a write that bypasses the cache."""
+        if caller.full.uid == 0:
+            await self._clear_set_id(caller, node, await self._found(caller, node))
+
     async def _clear_set_id(self, caller: Caller, node: Node, iatt: Iatt) -> Iatt:
         """Clear the set-id bits that the bricks would keep. Return the new attributes.
 

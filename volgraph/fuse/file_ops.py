@@ -18,6 +18,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.translators.storage.fd_locks import FdLocks
 
 from . import abi
+from .entry_ops import Attributes
 from .handles import require_path
 from .session import Caller, Node, OpenFile, Session, SharedMemory
 
@@ -133,6 +134,7 @@ class Files:
     session: Session
     locks: Locks
     memory: SharedMemory
+    attributes: Attributes
 
     async def open(self, caller: Caller, node: Node, body: bytes) -> bytes:
         """Open a file. To execute one, the kernel reads it even for a user who may not, which only root can do."""
@@ -183,6 +185,8 @@ class Files:
         flags = 0 if how & abi.WRITE_FROM_CACHE else flags & abi.FLAGS_OF_WRITES
         file, data, top = self.session.nodes.file(number), body[abi.IO.size :], self.session.top
         file.node.written, fd = True, file.fd
+        if file.appends_directly and how & abi.WRITE_KILL_SUIDGID:
+            await self.attributes.before_direct_write(caller, file.node)
         done = 0
         while done < size:
             try:
