@@ -1,14 +1,26 @@
 """Planted bugs for the partition test. Each returns a patch that the client processes apply at startup."""
 
+from contextlib import contextmanager
 from unittest import mock
 
+from volgraph.translators.cluster.afr import afr as fops
 from volgraph.translators.cluster.afr.locks.forwarded import CallerLocks
+from volgraph.translators.cluster.afr.read.inode_read import read
 from volgraph.translators.cluster.afr.txn.transaction import Transaction
 
 
+@contextmanager
 def lock_keeps_cached_state():
-    """A new lock holder reads from a replica that missed the previous holder's writes."""
-    return mock.patch.object(CallerLocks, "_revalidate", mock.AsyncMock())
+    """A new lock holder reads from a replica that missed the previous holder's writes.
+
+    A read also revalidates the cache if its copy's mtime has changed, which would hide most cases on a busy file.
+    """
+
+    def read_cached_copy(afr, call, fd, *args):
+        return read(afr, call, fd, lambda child: child.readv(call, fd, *args))
+
+    with mock.patch.object(CallerLocks, "_revalidate"), mock.patch.object(fops, "read_shared_file", read_cached_copy):
+        yield
 
 
 def write_ignores_abandoned_change():
