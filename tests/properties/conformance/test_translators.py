@@ -47,13 +47,11 @@ def test_buffers_are_safe_above_a_trash_a_cipher_and_a_mirror(tmp_path):
 
 @pytest.mark.parametrize(("backend", "mode"), [("asyncio", "xattr"), ("trio", "sidecar")])
 def test_a_brick_on_its_own_thread_keeps_every_contract(tmp_path: Path, backend: str, mode: str) -> None:
-    folders = iter(range(1000))
+    numbers = iter(range(1000))
 
     def brick() -> Posix:
-        folder = tmp_path / str(next(folders))
-        folder.mkdir()
-        return Posix(
-            "brick", directory=str(folder), metadata=mode if os.geteuid() == 0 else "sidecar", io_mode="worker"
-        )
+        path = tmp_path / str(next(numbers))
+        path.mkdir()
+        return Posix("brick", directory=str(path), metadata=mode if os.geteuid() == 0 else "sidecar", io_mode="worker")
 
     testing.check(lambda child: child, brick=brick, backend=backend, only=contracts())

@@ -78,7 +78,7 @@ class Workloads:
                 await file.write(op.value.encode())
 
     async def mutex(self):
-        """Nobody can safely break a mutex whose holder is unknown, so all clients regularly move on to a new one."""
+        """A mutex with an unknown holder cannot be broken safely, so all clients regularly switch to a new one."""
         path = f"/mutex/{int(time.monotonic() / MUTEX_SECONDS)}"
         with self.record("acquire", path):
             file = await self.vol.open(path, "x")
