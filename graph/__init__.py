@@ -7,6 +7,7 @@ In reading order:
     options                     option declarations and value types
     fanout                      one fop on several children; compound requests
     helpers                     complete reads, writes and listings; inode contexts; invalidation; clock skew
+    sparse                      copies that keep holes
     running                     changes in progress, which locks must outlast
     features, xdata             optional fast paths; the table of xdata keys
     admin, status, healing      the protocols of the control plane; problems and heal reports as data

@@ -24,6 +24,10 @@ class KeyRefused(OSError):
     """The target works, but cannot store an object under this key."""
 
 
+class Archived(OSError):
+    """The object exists, but its storage class allows no reading until the operator retrieves it."""
+
+
 class Target(ABC):
     """A store of objects. Each change of one object is atomic. Errors are `OSError`.
 
@@ -39,7 +43,7 @@ class Target(ABC):
 
     @abstractmethod
     async def get(self, key: str, sink: Sink | None) -> Metadata:
-        """Pass an object to `sink` in pieces, if there is one, and return its metadata. Errors: ENOENT."""
+        """Pass an object to `sink` in pieces, if there is one, and return its metadata. Errors: ENOENT, `Archived`."""
 
     @abstractmethod
     async def put(self, key: str, source: Source, size: int, metadata: Metadata) -> str:

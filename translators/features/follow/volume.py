@@ -36,9 +36,9 @@ from volgraph.graph import (
     children_first,
     fail,
     read_in_full,
-    write_in_full,
 )
 from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.sparse import write_sparse
 from volgraph.graph.status.diagnosis import down_reason
 
 from .helpers import GONE, ancestors_of, for_each, joined, list_directory, look_up, making, name_of, parent_of
@@ -224,10 +224,12 @@ class VolumeTarget(Target):
         made = await top.create(making(top, call), staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, 0, fd)
         staged.gfid = fd.gfid = made.iatt.gfid
         try:
+            ends_in_zero = False
             while piece:
-                for at in range(0, len(piece), PIECE_BYTES):
-                    await write_in_full(top, call, fd, memoryview(piece)[at : at + PIECE_BYTES], offset + at)
-                offset, piece = offset + len(piece), await source()
+                await write_sparse(top, call, fd, piece, offset)
+                offset, ends_in_zero, piece = offset + len(piece), piece[-1] == 0, await source()
+            if ends_in_zero:
+                await top.ftruncate(call, fd, offset)
             await self._describe(fd, metadata)
             await top.fsync(call, fd)
             return _etag(await publish(staged))

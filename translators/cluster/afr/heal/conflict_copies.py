@@ -16,9 +16,8 @@ import time
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 
-from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, fail
-from volgraph.graph.helpers import write_in_full
-from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph import ROOT_LOC, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, fail
+from volgraph.graph.sparse import copy_sparse
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, is_conflict_copy, version_of
 from volgraph.translators.common.missed_changes import LACKED
 
@@ -29,7 +28,7 @@ from ..locks.internal import InodeLock
 from ..replica_set import ReplicaSet
 from ..report import on_replicas
 from ..superblock import EVERY, ConflictCopy
-from .compare import BLOCK_BYTES, PATH_MAX, own_xattrs
+from .compare import PATH_MAX, own_xattrs
 from .context import HealContext
 
 # --- the list of conflict copies --------------------------------------------------------------------------------------
@@ -236,7 +235,8 @@ async def _copied(healing: HealContext, child: int, parent: Loc, iatt: Iatt, new
     unfinished = Loc(parent=parent.gfid, name=COPYING + new.hex().encode())
     await node.mknod(call.with_xdata({"gfid-req": new}), unfinished, stat.S_IFREG | 0o600, 0, 0)
     try:
-        await _copy(node, call, iatt.gfid, new, iatt.size)
+        if not await copy_sparse(node, node, call, Fd(iatt.gfid, os.O_RDONLY), Fd(new, os.O_RDWR), iatt.size):
+            raise fail(errno.EIO, f"{node.name} returns fewer than the file's {iatt.size} bytes")
         found = await node.lookup(call.with_xdata({"list-xattr": 1}), Loc(iatt.gfid))
         xattrs = own_xattrs(healing.afr.replicas.keys, found.xdata or {})
         of_the_old = ("trusted.afr.", *UPPER_LAYER_XATTRS)  # these describe the old gfid's object
@@ -248,19 +248,6 @@ async def _copied(healing: HealContext, child: int, parent: Loc, iatt: Iatt, new
         with suppress(OSError):
             await node.unlink(call, unfinished)
         raise
-
-
-async def _copy(node: Translator, call: Call, old: Gfid, new: Gfid, size: int) -> None:
-    source, target, offset = Fd(old, os.O_RDONLY), Fd(new, os.O_RDWR), 0
-    await node.ftruncate(call, target, size)
-    while offset < size:
-        await checkpoint()
-        data = (await node.readv(call, source, min(BLOCK_BYTES, size - offset), offset)).data
-        if not len(data):
-            raise fail(errno.EIO, f"{node.name} ends at {offset}, not at {size} bytes")
-        if any(data):  # preserve holes
-            await write_in_full(node, call, target, data, offset)
-        offset += len(data)
 
 
 async def _free_name(healing: HealContext, child: int, at: Loc) -> bytes:

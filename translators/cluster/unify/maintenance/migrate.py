@@ -38,7 +38,8 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, frozen
-from volgraph.graph.helpers import entries_of, read_in_full, write_in_full
+from volgraph.graph.helpers import entries_of, read_in_full
+from volgraph.graph.sparse import PIECE_BYTES, copy_sparse, next_data, write_sparse
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
 
@@ -64,7 +65,6 @@ from ..transaction import change_names, finish
 # --- staged copies ----------------------------------------------------------------------------------------------------
 # Copy one file to another child. If clients write to it meanwhile, further passes copy the ranges that differ.
 
-PIECE_BYTES = 1 << 20
 TARGET_BYTES_MAX = 4096
 
 INTERNAL_PREFIXES = ("trusted.gfid", "trusted.glusterfs.", "trusted.pgfid.", "glusterfs.", "trusted.volgraph.")
@@ -133,26 +133,26 @@ class Copy:
         return (await self.source.lookup(self.call, Loc(self.gfid))).iatt
 
     async def catch_up(self, size: int) -> None:
-        """Make the first `size` bytes of the copy equal to the source, and truncate the rest.
-
-        In the first pass, all-zero chunks are left as holes.
-        """
-        call = self.call
-        await self.target.ftruncate(call, self.made, size)
-        self.is_whole = True
-        for offset in range(0, size, PIECE_BYTES):
+        """Make the first `size` bytes of the copy equal to the source, and truncate the rest. Holes stay holes."""
+        if self.is_fresh:
+            self.is_whole = await copy_sparse(
+                self.source, self.target, self.call, self.fd, self.made, size, self.copied
+            )
+            self.is_fresh = False
+            return
+        source, target = (self.source, self.call, self.fd), (self.target, self.call, self.made)
+        await self.target.ftruncate(self.call, self.made, size)
+        self.is_whole, offset = True, 0
+        while offset < size:
             await anyio.lowlevel.checkpoint()  # bricks that never suspend would starve other tasks
             length = min(PIECE_BYTES, size - offset)
-            if not self.is_fresh and await self._is_equal(offset, length):
-                continue
-            data = bytes(await read_in_full(self.source, call, self.fd, length, offset))
-            if len(data) < length:
-                self.is_whole = False
-            if not self.is_fresh or data.count(0) != len(data):
-                await write_in_full(self.target, call, self.made, data, offset)
-            if self.is_fresh:
-                self.copied(length)
-        self.is_fresh = False
+            if not await self._is_equal(offset, length):
+                data = await read_in_full(*source, length, offset)
+                self.is_whole &= len(data) == length
+                await write_sparse(*target, data, offset, old=bytes(await read_in_full(*target, length, offset)))
+            # Skip what is a hole in both files, except for the last byte, which reveals a truncation.
+            offset += length
+            offset = await next_data(*target, offset, await next_data(*source, offset, size - 1))
 
     async def _is_equal(self, offset: int, length: int) -> bool:
         one, other = await range_checksums((self.source, self.target), self.call, self.fd, offset, length)
