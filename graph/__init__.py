@@ -42,6 +42,7 @@ from .graph import Graph, children_first, copies_below
 from .helpers import Inodes, read_in_full, write_in_full
 from .link import all_capabilities, all_that_is_wrong, link
 from .options import Option, Share, option, options_of
+from .placement import Assumption, Placed, Placement, misplaced_nodes
 from .registry import Types, load_class
 from .replies import (
     Acknowledged,
@@ -119,6 +120,7 @@ __all__ = [
     "SEEK_HOLE",
     "Acknowledged",
     "Answers",
+    "Assumption",
     "Attributes",
     "Buffer",
     "Call",
@@ -160,6 +162,8 @@ __all__ = [
     "Outcome",
     "ParentDown",
     "ParentUp",
+    "Placed",
+    "Placement",
     "ProtocolError",
     "ReadyReply",
     "Removed",
@@ -194,6 +198,7 @@ __all__ = [
     "is_outcome_unknown",
     "link",
     "load_class",
+    "misplaced_nodes",
     "option",
     "options_of",
     "outcome_unknown",

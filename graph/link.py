@@ -14,9 +14,11 @@ from volgraph.volspec.errors import PROBLEMS_MAX
 from . import options
 from ._attrs import define, field
 from .graph import Graph, children_first, exported_volume
+from .placement import misplaced_nodes
 from .redaction import record_parameters, secret_options
 from .registry import DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
 from .runtime.seams import Seams
+from .status import one_line
 from .translator import EVERYTHING, Capability, Translator, is_exclusive
 
 # --- validation -------------------------------------------------------------------------------------------------------
@@ -153,6 +155,7 @@ def link(
     fetched = {each.name for node in graph.nodes if node.exchanges_child for each in children_first(node)}
     graph.warnings = [text for name, text in linker.without_effect if name not in fetched]
     graph.warnings += [f"volume {name}: {text}" for name, node in linker.nodes.items() for text in node.warnings()]
+    graph.warnings += [one_line(each.message, each.remedies) for each in misplaced_nodes(graph.top)]
     graph.spec = None if types else spec
     unused = set(spec.volumes) - _used_names(graph.nodes)
     graph.warnings += spec.warnings()

@@ -276,7 +276,7 @@ class Translator(Fops, RetiredHooks):
     def warnings(self) -> Sequence[str]:
         """Return warnings about settings that are valid but have consequences the spec's author should know.
 
-        `parents` is already set, so a node can also warn about its position.
+        A node that works only in some positions declares that with `Placed` instead.
         """
         return ()
 

@@ -338,6 +338,6 @@ def _location(source: StrPath | Spec, spec: Spec) -> str:
 
 
 async def warn_of_missing_replicas(graph: Graph) -> None:
-    """Log one warning that names all inactive members. A degraded volume would otherwise go unnoticed."""
+    """Log one warning that names all inactive members and misplaced nodes, which would otherwise go unnoticed."""
     if problems := await absences(graph.nodes):
         log.warning("%s", "\n".join(lines(*problems, spec=spec_words(graph))))

@@ -11,6 +11,7 @@ import anyio
 from ..admin import Attached, Diagnosable, Remote, find_all
 from ..graph import children_first, copies_below
 from ..helpers import NO_FILES, entries_of
+from ..placement import misplaced_nodes
 from ..translator import State, Translator, implementation_of
 from ..types import ROOT_GFID, Call
 from .compat import problems_from_hooks
@@ -96,9 +97,9 @@ async def needs_decision(nodes: Sequence[Translator]) -> list[Problem]:
 
 
 async def absences(nodes: Sequence[Translator]) -> list[Problem]:
-    """Return a problem for each member that a running cluster does not use, and for each risk of stale reads.
+    """Return what an open warns of: members that a cluster does not use, risks of stale reads, and misplaced nodes.
 
-    This does I/O only if a member is absent.
+    `nodes` is a whole graph, children first. This does I/O only if a member is absent.
     """
     running = [node for node in nodes if node.below and node.state is State.UP]
     found = list[Problem]()
@@ -111,7 +112,7 @@ async def absences(nodes: Sequence[Translator]) -> list[Problem]:
         found += [problem for problem in await investigate(cluster) if problem.code in STALE_READS]
     for attached in find_all(nodes, Attached).values():
         found += await attached.absences()
-    return found
+    return found + misplaced_nodes(nodes[-1])
 
 
 def _absence(cluster: Translator, child: Translator, reported: Sequence[Problem]) -> Problem | None:

@@ -17,8 +17,9 @@ import attrs
 from .._attrs import frozen
 from ..admin import Checkable, Diagnosable, Following, Healable, Rebalancing, Remote, find_all, members_of
 from ..features import features_of
-from ..graph import children_first
+from ..graph import children_first, own_nodes
 from ..healing import Backlog, HealHistory
+from ..placement import placement_of
 from ..translator import State, Translator, implementation_of, is_server
 from ..types import ROOT_LOC, Call
 from ..xdata import STATUS_KEY, SUSPECT_KEY
@@ -124,7 +125,7 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
     damaged = {replica: tuple(paths) for each in backlogs.values() for replica, paths in each.damaged.items()}
     since = {name: member.offline_since for node in nodes for name, member in members_of(node).items()}
     problems = _problems_by_node(nodes, probes)
-    made = dict[Translator, NodeStatus]()
+    made, own = dict[Translator, NodeStatus](), set(own_nodes(top))
     for node in nodes:
         name, is_up = node.name, node.state is State.UP
         backlog, probed = backlogs.get(name), probes.get(name) or Probe()
@@ -161,6 +162,7 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
             is_pool=is_pool,
             namespace=next((each.name for each in node.below if is_pool and each not in node.children), ""),
             lag=None if follower is None else follower.lag(),
+            placement=placement_of(node) if node in own else None,
         )
         made[node] = with_problems(status, problems[name])
     return made[top]

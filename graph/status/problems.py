@@ -78,6 +78,8 @@ class Code(StrEnum):
     CONFLICT_COPIES = "conflict-copies"
     NEW = "new"
     """This process has initialized a cluster on blank bricks, which may be the mount points of unmounted disks."""
+    MISPLACED = "misplaced"
+    """A node is below one that breaks its assumptions or reserves its names. See `Placement`."""
     UNCHECKED = "unchecked"
     """A node did not reply to a probe, or is a cluster that has no way to report missing or differing files."""
 

@@ -15,6 +15,7 @@ from volgraph.volspec.errors import printable
 from .._attrs import frozen
 from ..following import Lag
 from ..healing import HealProgress
+from ..placement import Assumption, Outline, Placement
 from ..render import Strokes, drawn
 from .compat import POOL_TYPES, problems_from_text
 from .problems import FLAGS, Code, Impact, Problem, Remedy
@@ -33,6 +34,7 @@ class NodeStatus:
     - `way_back`: the remedies for a node that is down or read-only.
     - `health`: warnings. A stale replica has `misses N`. A brick that is up may be `suspect` (its machine went down
       while it was in use), `full` or `read-only`. A mirror also lists its quarantined replicas.
+    - `placement`: its declarations for the placement rule. None if glusterd chose it, or its server is too old.
 
     For a leaf:
 
@@ -112,6 +114,7 @@ class NodeStatus:
     namespace: str = ""
     problems: tuple[Problem, ...] = ()
     lag: Lag | None = None
+    placement: Placement | None = None
 
     def __repr__(self) -> str:
         """Return a short form for notebooks: `<mirror up: a up, b down>`."""
@@ -165,6 +168,20 @@ def with_served(tree: NodeStatus) -> list[NodeStatus]:
     for node in found:  # the list grows during iteration
         found += nodes_of(node.behind) if node.behind is not None else ()
     return found
+
+
+def outline_of_status(tree: NodeStatus) -> Outline:
+    """Return the placement declarations of a status tree, including those behind servers."""
+    made = dict[str, Outline]()
+
+    def convert(node: NodeStatus) -> Outline:
+        if node.name not in made:
+            below = tuple(map(convert, node.children))
+            behind = None if node.behind is None else outline_of_status(node.behind)
+            made[node.name] = Outline(node.name, node.placement or Placement(), below, behind)
+        return made[node.name]
+
+    return convert(tree)
 
 
 # --- text -------------------------------------------------------------------------------------------------------------
@@ -239,6 +256,26 @@ def node_as_json(node: NodeStatus) -> dict[str, Any]:
         "progress": None if node.progress is None else attrs.asdict(node.progress),
         "lag": None if node.lag is None else attrs.asdict(node.lag),
         "problems": [problem_as_json(problem) for problem in node.problems],
+        "placement": None if node.placement is None else _placement_as_json(node.placement),
+    }
+
+
+def outline_as_json(outline: Outline) -> dict[str, Any]:
+    """Return an outline as a status tree that has only names and declarations."""
+    return {
+        "name": outline.name,
+        "placement": _placement_as_json(outline.placement),
+        "children": [outline_as_json(child) for child in outline.below],
+        "behind": None if outline.behind is None else outline_as_json(outline.behind),
+    }
+
+
+def _placement_as_json(placement: Placement) -> dict[str, Any]:
+    return {
+        "assumes": sorted(map(str, placement.assumes)),
+        "breaks": sorted(map(str, placement.breaks)),
+        "reserves": sorted(placement.reserves),
+        "movable": placement.movable,
     }
 
 
@@ -260,6 +297,7 @@ def node_from_json(value: object) -> NodeStatus:
     """Decode a status tree. Raise EPROTO if it is malformed."""
     fields = Fields.of(value)
     progress, behind = fields.get("progress", dict, None), fields.get("behind", dict, None)
+    placement = fields.get("placement", dict, None)
     node = NodeStatus(
         name=fields.get("name", str, ""),
         type=fields.get("type", str, ""),
@@ -295,6 +333,7 @@ def node_from_json(value: object) -> NodeStatus:
         namespace=fields.get("namespace", str, ""),
         problems=tuple(map(problem_from_json, fields.all("problems", dict))),
         lag=None if (lag := fields.get("lag", dict, None)) is None else _lag_from_json(Fields(lag)),
+        placement=None if placement is None else _placement_from_json(Fields(placement)),
     )
     return _from_older_peer(node) if fields.get("problems", list, None) is None else node
 
@@ -331,6 +370,16 @@ def remedy_from_json(value: object) -> Remedy:
     fields = Fields.of(value)
     purpose, host = fields.get("purpose", str, ""), fields.get("host", str, "")
     return Remedy(purpose, fields.all("argv", str), host, fields.get("urgent", bool, False))
+
+
+def _placement_from_json(fields: Fields) -> Placement:
+    """Decode a node's declarations, without the assumptions of later releases."""
+    return Placement(
+        assumes=[each for each in Assumption if each in fields.all("assumes", str)],
+        breaks=[each for each in Assumption if each in fields.all("breaks", str)],
+        reserves=fields.all("reserves", str),
+        movable=fields.get("movable", bool, False),
+    )
 
 
 def _progress_from_json(fields: Fields) -> HealProgress:

@@ -19,6 +19,7 @@ from volgraph.graph import (
     FOPS,
     ROOT_GFID,
     ROOT_LOC,
+    Assumption,
     Call,
     ChildDown,
     ChildUp,
@@ -32,6 +33,8 @@ from volgraph.graph import (
     LockType,
     ParentDown,
     ParentUp,
+    Placed,
+    Placement,
     ReadyReply,
     State,
     Xattrs,
@@ -70,7 +73,7 @@ FILE_KEYS_MAX = 1024
 
 
 @attrs.define(eq=False)
-class Cipher(BlockTransform, Diagnosable):
+class Cipher(BlockTransform, Diagnosable, Placed):
     """Encrypt and authenticate file contents with AES-256-GCM. Names, sizes and attributes are not encrypted.
 
         volume encrypted
@@ -105,6 +108,9 @@ class Cipher(BlockTransform, Diagnosable):
     _is_checking: bool = attrs.field(init=False, default=False, repr=False)
     """The child has come up, and the first check of its key has not ended."""
     _refusal: OSError | None = attrs.field(init=False, default=None, repr=False)
+
+    def placement(self) -> Placement:
+        return Placement(breaks={Assumption.PLAINTEXT}, reserves={RECORD_PATH})
 
     def problems(self) -> Sequence[tuple[str | None, str, str]]:
         if not self.key_file and not self.passphrase_file:

@@ -25,6 +25,7 @@ from volgraph.graph import (
     NULL_GFID,
     ROOT_GFID,
     ROOT_LOC,
+    Assumption,
     Call,
     Entries,
     Fd,
@@ -34,12 +35,13 @@ from volgraph.graph import (
     Loc,
     Made,
     NewAttributes,
+    Placed,
+    Placement,
     ReadyReply,
     Removed,
     Share,
     Xattrs,
     children_first,
-    cluster_above,
     fail,
     is_outcome_unknown,
     option,
@@ -144,7 +146,7 @@ class _CannotKeep(Exception):
 
 
 @attrs.define(eq=False)
-class Trash(ChangeHook):
+class Trash(ChangeHook, Placed):
     """Keep files that are removed, replaced, truncated or overwritten, for `volgraph trash restore`.
 
         volume trash
@@ -210,11 +212,8 @@ class Trash(ChangeHook):
             found.append(("max-size", f"{self.max_size!r} is not a share", "write it as text: '10%' or '50GB'"))
         return found
 
-    def warnings(self) -> Sequence[str]:
-        cluster = cluster_above(self) if self.active else None
-        if cluster is None:
-            return ()
-        return [f"a trash belongs above all clusters: below {cluster.name}, its items are neither healed nor migrated"]
+    def placement(self) -> Placement:
+        return Placement(assumes={Assumption.WHOLE_VOLUME, Assumption.WHOLE_FILES}) if self.active else Placement()
 
     async def start(self) -> None:
         if self.active:

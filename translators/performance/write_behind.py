@@ -118,10 +118,6 @@ class WriteBehind(OptIn):
     _writes_through: bool = attrs.field(init=False, default=False, repr=False)
     """One of the `TRANSACTION_FOPS` has arrived, so no write is deferred any more."""
 
-    def warnings(self) -> Sequence[str]:
-        cluster = cluster_above(self) if self.active else None
-        return () if cluster is None else [f"write-behind belongs above all clusters: move it above '{cluster.name}'"]
-
     def features(self, inherited: Features) -> Features:
         if not self.active:
             return inherited

@@ -16,6 +16,7 @@ import attrs
 
 from volgraph.graph._attrs import frozen
 from volgraph.graph.healing import HealProgress
+from volgraph.graph.placement import misplacements
 from volgraph.graph.render import Strokes
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, SpecWords
 from volgraph.graph.status.diagnosis import remedies_in
@@ -28,6 +29,7 @@ from volgraph.graph.status.tree import (
     node_as_json,
     node_from_json,
     nodes_of,
+    outline_of_status,
     problem_as_json,
     problem_from_json,
     row_text,
@@ -184,7 +186,8 @@ def missing_children(tree: NodeStatus) -> list[tuple[NodeStatus, NodeStatus]]:
 
 def judge(tree: NodeStatus, spec: SpecWords) -> Health:
     """Derive the health from a status tree. `spec` appears in the remedies, and should be as the user gave it."""
-    findings = [spec.resolve_problem(finding) for finding in dict.fromkeys(_findings(tree))]
+    found = (*_findings(tree), *misplacements(outline_of_status(tree)))
+    findings = [spec.resolve_problem(finding) for finding in dict.fromkeys(found)]
     findings.sort(key=lambda each: (-VERDICTS.index(_verdict(each)), not any(step.urgent for step in each.remedies)))
     verdict = _verdict(findings[0]) if findings else "healthy"
     facts = "; ".join(dict.fromkeys(finding.message for finding in findings))

@@ -46,7 +46,6 @@ def read_blocks(file, count):
     ("kind", "below"),
     [*((kind, False) for kind in LAYERS), ("performance/read-ahead", True), ("performance/write-behind", True)],
 )
-@pytest.mark.filterwarnings("ignore:(?s).*write-behind belongs above")
 def test_lock_holder_sees_writes_that_missed_its_read_replica(cluster, monkeypatch, kind, below):
     drop_notifications(monkeypatch)
     if kind == "features/cipher":

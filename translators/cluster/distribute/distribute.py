@@ -13,6 +13,7 @@ import attrs
 from volgraph.graph import (
     ROOT_LOC,
     Acknowledged,
+    Assumption,
     Attributes,
     Buffer,
     Call,
@@ -38,6 +39,8 @@ from volgraph.graph import (
     Made,
     NewAttributes,
     ParentUp,
+    Placed,
+    Placement,
     Removed,
     Renamed,
     Sought,
@@ -104,7 +107,7 @@ pattern = kinds.OptionType("regular expression", _is_pattern, _is_pattern)
 
 
 @attrs.define(eq=False)
-class Distribute(Translator):
+class Distribute(Translator, Placed):
     """Place each file on one child, chosen by the hash of its name. Each directory is on all children.
 
         volume photos-dht
@@ -174,6 +177,12 @@ class Distribute(Translator):
         patterns = [each for each in (self.extra_names, self.rsync_names) if each != NO_PATTERN]
         free_space = FreeSpace(self, self.kept_free, self.by_size)
         self.dht = Children(self, [re.compile(each.encode()) for each in patterns], self.leaving, free_space)
+
+    def placement(self) -> Placement:
+        """As a replica it would keep no journal, and could not fill a replaced disk."""
+        if len(self.children) == 1:
+            return Placement()
+        return Placement(assumes={Assumption.NO_MIRROR}, reserves={OWN_PREFIX})
 
     def implementation(self, protocol: type[R]) -> R | None:
         admin = DistributeAdmin(self.dht)

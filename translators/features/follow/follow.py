@@ -13,6 +13,7 @@ from typing import TypeVar, cast
 import attrs
 
 from volgraph.graph import (
+    Assumption,
     Capability,
     ChangesWanted,
     ChildChanged,
@@ -21,9 +22,10 @@ from volgraph.graph import (
     Event,
     Features,
     ObjectsChanged,
+    Placed,
+    Placement,
     Translator,
     children_first,
-    cluster_above,
     option,
 )
 from volgraph.graph import options as kinds
@@ -58,7 +60,7 @@ def _endpoint(value: str) -> str:
 
 
 @attrs.define(eq=False)
-class Follow(Translator):
+class Follow(Translator, Placed):
     """Keep a one-way, asynchronous copy of the volume on another server or in a bucket. No caller waits for it.
 
         volume offsite
@@ -125,9 +127,8 @@ class Follow(Translator):
     def problems(self) -> Sequence[tuple[str | None, str, str]]:
         return [*self._target_problems(), *secret_problems(self.key_file, self.passphrase_file)]
 
-    def warnings(self) -> Sequence[str]:
-        cluster = cluster_above(self)
-        return [] if cluster is None else [f"it copies only a part of {cluster.name}: move it above all clusters"]
+    def placement(self) -> Placement:
+        return Placement(assumes={Assumption.WHOLE_VOLUME, Assumption.WHOLE_FILES}, movable=True)
 
     def _target_problems(self) -> Iterator[tuple[str | None, str, str]]:
         if self.url and self.target:

@@ -8,7 +8,7 @@ import logging
 import os
 import stat
 import zlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -20,6 +20,7 @@ from volgraph.graph import (
     SEEK_DATA,
     SEEK_HOLE,
     Acknowledged,
+    Assumption,
     Attributes,
     Buffer,
     Call,
@@ -44,6 +45,8 @@ from volgraph.graph import (
     NewAttributes,
     ObjectsChanged,
     ParentUp,
+    Placed,
+    Placement,
     Removed,
     Renamed,
     ReplyFuture,
@@ -53,7 +56,6 @@ from volgraph.graph import (
     XattropKind,
     Xattrs,
     Xdata,
-    cluster_above,
     fail,
     option,
 )
@@ -99,7 +101,7 @@ UNCOUNTED_SECONDS = 3.0
 
 
 @attrs.define(eq=False)
-class Shard(Translator):
+class Shard(Translator, Placed):
     """Split each new file into blocks that are stored as separate files, so that a file can be larger than a brick.
 
         volume blocks
@@ -140,11 +142,9 @@ class Shard(Translator):
 
     # --- events and lifecycle -----------------------------------------------------------------------------------------
 
-    def warnings(self) -> Sequence[str]:
-        cluster = cluster_above(self)
-        if cluster is None:
-            return ()
-        return [f"below a mirror, a heal may restore a large file that was deleted: move shard above '{cluster.name}'"]
+    def placement(self) -> Placement:
+        """Below a mirror, a heal would restore a deleted file of several blocks."""
+        return Placement(assumes={Assumption.NO_MIRROR}, breaks={Assumption.WHOLE_FILES}, reserves={"/.shard"})
 
     def notify(self, event: Event) -> None:
         if isinstance(event, ObjectsChanged):

@@ -62,6 +62,7 @@ from volgraph.graph.features import (
     lookup_components,
     unresolved,
 )
+from volgraph.graph.placement import Outline
 from volgraph.graph.runtime.seams import monotonic_here
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of
 from volgraph.graph.status.text import advice
@@ -744,6 +745,10 @@ class Client(Translator, Remote, Diagnosable, LockKeeper):
             compound=self.chain if limits.chain else None,
             native_server=limits.chain,
         )
+
+    @property
+    def served_outline(self) -> Outline | None:
+        return None if self._ready is None else self._ready.limits.outline
 
     @property
     def server_heals(self) -> bool | None:

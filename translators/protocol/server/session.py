@@ -27,6 +27,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.features import features_of
 from volgraph.graph.net.base import Connection
+from volgraph.graph.placement import outline_of
 from volgraph.graph.runtime.seams import Seams, monotonic_here
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.xdata import OUT_OF_BAND
@@ -313,6 +314,7 @@ class Session:
             refuses_others=features.checked_rename,
             free_paths=self.serving.supports_resolve,
             heals=heals_on_request(volume),
+            outline=outline_of(volume),
         )
         answer = {
             "ERROR": "Success",

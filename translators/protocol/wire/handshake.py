@@ -5,6 +5,7 @@ Each message has one function that encodes it and one that decodes it. Most repl
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from struct import Struct
@@ -13,7 +14,8 @@ from uuid import UUID
 import attrs
 
 from volgraph.graph import Flock, Gfid, ProtocolError, State
-from volgraph.graph._attrs import define, frozen
+from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.placement import Outline, fits_anywhere
 
 from . import codecs
 from .fields import LABEL_BYTES_MAX, pack_flock, unpack_flock
@@ -67,6 +69,9 @@ CHAIN_KEY, WAYS_KEY, BRIEF_KEY = "volgraph-chain", "volgraph-ways", "volgraph-br
 CONTENTS_KEY, GLANCES_KEY = "volgraph-contents", "volgraph-glances"
 FLUSH_KEY, REFUSES_KEY = "volgraph-flush-only-unlocks", "volgraph-refuses-others"
 FREE_KEY, HEALS_KEY = "volgraph-free-paths", "volgraph-heals"
+OUTLINE_KEY = "volgraph-outline"
+OUTLINE_BYTES_MAX = HANDSHAKE_BYTES_MAX // 2
+"""A larger outline is not sent. `status` still checks the placement of such a tree."""
 LATER_CLIENT_KEY = "volgraph-knows-copies"
 """Sent by clients that distinguish good replicas from replaced or incomplete ones. First-release clients do not."""
 LEASE_KEY = "volgraph-lock-lease"
@@ -221,6 +226,8 @@ class Limits:
     """The server runs volgraph's first release, which sends no limits and, unlike GlusterFS, no `transport-ptr`."""
     heals: bool | None = None
     """Whether the volume has mirrors or servers below it that the server heals on request. None if not advertised."""
+    outline: Outline | None = field(default=None, kw_only=True)
+    """The volume's placement declarations. They are sent only if the client's nodes could violate them."""
 
     @property
     def known(self) -> bool:
@@ -240,6 +247,7 @@ class Limits:
             REFUSES_KEY: int(self.refuses_others),
             FREE_KEY: int(self.free_paths),
             **({} if self.heals is None else {HEALS_KEY: int(self.heals)}),
+            **_outline_options(self.outline),
         }
 
     @classmethod
@@ -250,7 +258,29 @@ class Limits:
         is_ours = "transport-ptr" not in answered and _is_uuid(codecs.old_text(answered, "process-uuid") or "")
         heals = {"0": False, "1": True}.get(codecs.old_text(answered, HEALS_KEY) or "")
         limits = cls(record_bytes, open_fds, *knows)
-        return attrs.evolve(limits, first_release=is_ours and record_bytes == NO_LIMIT, heals=heals)
+        first_release = is_ours and record_bytes == NO_LIMIT
+        return attrs.evolve(limits, first_release=first_release, heals=heals, outline=_outline_from_options(answered))
+
+
+def _outline_options(outline: Outline | None) -> dict[str, str]:
+    if outline is None or fits_anywhere(outline):
+        return {}
+    from volgraph.graph.status.tree import outline_as_json  # imported late: few volumes declare anything
+
+    encoded = json.dumps(outline_as_json(outline), separators=(",", ":"))
+    return {OUTLINE_KEY: encoded} if len(encoded) <= OUTLINE_BYTES_MAX else {}
+
+
+def _outline_from_options(answered: Mapping[str, bytes]) -> Outline | None:
+    """Return the server's outline, or None if it is absent or malformed."""
+    if not (encoded := codecs.old_text(answered, OUTLINE_KEY)):
+        return None
+    from volgraph.graph.status.tree import node_from_json, outline_of_status
+
+    try:
+        return outline_of_status(node_from_json(json.loads(encoded)))
+    except (OSError, ValueError, RecursionError):
+        return None
 
 
 def _is_uuid(text: str) -> bool:
