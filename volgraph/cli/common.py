@@ -14,9 +14,11 @@ import os
 import re
 import signal
 import sys
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from datetime import date, datetime, timedelta
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 from unicodedata import combining, normalize
@@ -26,7 +28,7 @@ import anyio
 from volgraph.graph import Graph, Translator, all_that_is_wrong, load_class
 from volgraph.graph._attrs import frozen
 from volgraph.graph.net.base import name_of_user
-from volgraph.graph.options import size
+from volgraph.graph.options import duration, size
 from volgraph.graph.render import ASCII, Strokes
 from volgraph.graph.status import Remedy, SpecWords
 from volgraph.graph.status.diagnosis import blank_clusters
@@ -284,6 +286,34 @@ def seconds(text: str) -> float:
     if not number >= 0:  # also rejects "nan"
         raise argparse.ArgumentTypeError(f"'{text}' is not a number of seconds: write 0 or more")
     return number
+
+
+def age(text: str) -> float:
+    """Parse an age such as 2h or `3 days ago`. Return seconds."""
+    short = text.strip().removesuffix("ago").replace(" ", "")
+    for word, unit in {"second": "s", "minute": "min", "hour": "h", "day": "d", "week": "w"}.items():
+        short = re.sub(f"{word}s?$", unit, short)
+    try:
+        return float(duration().read(short))
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"'{text}' is not an age: write a number with s, min, h, d or w") from None
+
+
+def moment(text: str) -> float:
+    """Parse an ISO 8601 time, a time of today or yesterday, or an age with a unit. Return seconds since the epoch."""
+    text = iso = text.strip()
+    try:
+        if text == "yesterday" or re.fullmatch(r"[0-9.]+ ?[a-z]+( ago)?", text):
+            return time.time() - age(text.replace("yesterday", "1d"))
+        if clock := re.fullmatch(r"(?:(yesterday) |today )?(\d?\d)(:\d\d(?::[0-9.]+)?)", text):
+            iso = f"{date.today() - timedelta(days=bool(clock[1]))} {clock[2]:0>2}{clock[3]}"
+        found = datetime.fromisoformat(iso).timestamp()
+    except (ValueError, OverflowError, argparse.ArgumentTypeError):
+        message = f"'{text}' is not a time: write '2026-12-29 16:00', 16:00, 'yesterday 16:00', or an age such as 2h"
+        raise argparse.ArgumentTypeError(message) from None
+    if found > time.time():
+        raise argparse.ArgumentTypeError(f"'{iso}' is in the future")
+    return found
 
 
 # --- reading, linking and opening specs -------------------------------------------------------------------------------

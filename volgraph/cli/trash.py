@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import argparse
 import json
-import re
 import sys
 import time
 from collections.abc import Sequence
-from datetime import datetime
 from typing import Any
 
 import attrs
 
-from volgraph.graph.options import duration
 from volgraph.graph.status import Remedy
 
 from ..text import SpecWords, human, quoted
@@ -23,7 +20,9 @@ from .common import (
     UsageError,
     add_command,
     add_spec_options,
+    age,
     complain,
+    moment,
     name_of,
     opened,
     path_or_root,
@@ -63,30 +62,6 @@ def register(commands: Any) -> None:
     parser.add_argument("--format", choices=("table", "json"), default="table", help="output format (default table)")
     add_spec_options(parser)
     parser.set_defaults(run=lambda args: run(trash, args))
-
-
-def age(text: str) -> float:
-    try:
-        return float(duration().read(text.strip().removesuffix("ago").replace(" ", "")))
-    except ValueError:
-        raise argparse.ArgumentTypeError(f"'{text}' is not an age: write a number with s, min, h, d or w") from None
-
-
-def moment(text: str) -> float:
-    """Parse an ISO 8601 time, a time of today, or an age with a unit. Return seconds since the epoch."""
-    text = text.strip()
-    try:
-        if re.fullmatch(r"[0-9.]+ ?[a-z]+( ago)?", text):
-            return time.time() - age(text)
-        if re.fullmatch(r"\d?\d:\d\d(:\d\d)?", text):
-            text = f"{datetime.now():%Y-%m-%d} {text.zfill(len(text) + (text[1] == ':'))}"
-        found = datetime.fromisoformat(text).timestamp()
-    except (ValueError, OverflowError, argparse.ArgumentTypeError):
-        message = f"'{text}' is not a time: write '2026-12-29 16:00', 16:00, or an age such as 2h"
-        raise argparse.ArgumentTypeError(message) from None
-    if found > time.time():
-        raise argparse.ArgumentTypeError(f"'{text}' is in the future")
-    return found
 
 
 async def trash(args: argparse.Namespace) -> int:
