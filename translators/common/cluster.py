@@ -41,22 +41,23 @@ async def range_checksums(children: Sequence[Translator], call: Call, fd: Fd, of
     A brick returns MD5 or SHA-256. SHA-256 is the default for volumes created by GlusterFS 10
     (`storage.fips-mode-rchecksum`). If both kinds occur, as in a mirror of such a volume and a local disk, equal data
     would appear different. So the data is then read from each child that returned MD5, and hashed with SHA-256.
+    It is also read from a child that refuses `rchecksum` with EOPNOTSUPP.
     """
-    replies = [outcome.reply for outcome in await fan_out(children, Translator.rchecksum, call, fd, offset, length)]
-    if len({_is_sha256(reply) for reply in replies}) < 2:
-        return [bytes(reply.strong) for reply in replies]
-    return [
-        bytes(reply.strong) if _is_sha256(reply) else await _sha256(child, call, fd, offset, length)
-        for child, reply in zip(children, replies, strict=True)
-    ]
+    outcomes = await fan_out(children, Translator.rchecksum, call, fd, offset, length)
+    replies = {each.child: each.reply for each in outcomes if each.errno != errno.EOPNOTSUPP}
+    algorithm = "sha256" if "sha256" in map(_algorithm, replies.values()) else "md5"
+
+    async def checksum(child: Translator) -> bytes:
+        if child in replies and _algorithm(replies[child]) == algorithm:
+            return bytes(replies[child].strong)
+        data = await read_in_full(child, call, fd, length, offset)
+        return hashlib.new(algorithm, data, usedforsecurity=False).digest()
+
+    return [await checksum(child) for child in children]
 
 
-def _is_sha256(reply: Checksums) -> bool:
-    return bool(reply.xdata and reply.xdata.get(FIPS_KEY))
-
-
-async def _sha256(child: Translator, call: Call, fd: Fd, offset: int, length: int) -> bytes:
-    return hashlib.sha256(await read_in_full(child, call, fd, length, offset)).digest()
+def _algorithm(reply: Checksums) -> str:
+    return "sha256" if reply.xdata and reply.xdata.get(FIPS_KEY) else "md5"
 
 
 # --- file names: patterns, extensions, temporary files and conflict copies --------------------------------------------
