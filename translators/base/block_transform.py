@@ -268,6 +268,12 @@ class BlockTransform(Translator):
 
     # --- locking ------------------------------------------------------------------------------------------------------
 
+    async def finodelk(self, call: Call, domain: str, fd: Fd, command: LockCommand, flock: Flock) -> Acknowledged:
+        return await self.relay(Translator.finodelk, call, _domain_below(domain), fd, command, flock)
+
+    async def inodelk(self, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock) -> Acknowledged:
+        return await self.relay(Translator.inodelk, call, _domain_below(domain), loc, command, flock)
+
     def _locked(
         self, call: Call, handle: _Handle, type: LockType, work: Callable[[_StoredFile], Awaitable[R]]
     ) -> Awaitable[R]:
@@ -405,6 +411,11 @@ class BlockTransform(Translator):
             raise fail(errno.EINVAL, "overlapping ranges, or unknown flags")
         written = await self.writev(call, fd_out, read.data, offset_out)
         return Copied(written.count, read.iatt, written.pre, written.post)
+
+
+def _domain_below(domain: str) -> str:
+    """Rename the lock domain of a transform above, which holds its lock while this one takes its own."""
+    return f"{domain}.above" if domain.startswith(LOCK_DOMAIN) else domain
 
 
 def _check_range(offset: int, length: int, shortest: int = 0) -> None:
