@@ -67,8 +67,10 @@ from .admin import DistributeAdmin
 from .dir_heal import mds_child
 from .file_ops import (
     change_file,
+    locate_for_change,
     lock_file,
     open_file,
+    place_of_fd,
     places_of_fd,
     reader,
     set_attributes,
@@ -270,6 +272,10 @@ class Distribute(Translator, Placed):
     async def _is_dir(self, call: Call, gfid: Gfid) -> bool:
         return await place_of(self.dht, call, gfid) is None
 
+    async def _is_open_dir(self, call: Call, fd: Fd) -> bool:
+        """An fd that was opened here is not looked up, because its file may have no name left."""
+        return fd.is_dir or (fd.slots.get(self) is None and await self._is_dir(call, fd.gfid))
+
     async def stat(self, call: Call, loc: Loc) -> Attributes:
         if await self._is_dir(call, loc.gfid):
             return await dir_ops.stat(self.dht, call, loc.gfid)
@@ -277,7 +283,7 @@ class Distribute(Translator, Placed):
         return await use_file(self.dht, call, at, lambda child, call: child.stat(call, at))
 
     async def fstat(self, call: Call, fd: Fd) -> Attributes:
-        if (fd.slots.get(self) is None and await self._is_dir(call, fd.gfid)) or fd.is_dir:
+        if await self._is_open_dir(call, fd):
             return await dir_ops.stat(self.dht, call, fd.gfid)
         return await use_file(self.dht, call, fd, lambda child, call: child.fstat(call, fd))
 
@@ -360,8 +366,9 @@ class Distribute(Translator, Placed):
         Raise EXDEV if the files are on different children or the target is migrating. The caller then falls back to
         reads and writes.
         """
-        source, target = await settled(self.dht, call, fd_in), await settled(self.dht, call, fd_out)
-        if source is not target or (await find(self.dht, call.with_xdata(None), Loc(fd_out.gfid))).copied_to:
+        source = await settled(self.dht, call, fd_in)
+        target, copied_to = await locate_for_change(self.dht, fd_out)
+        if source is not target or copied_to:
             raise fail(errno.EXDEV, f"{self.name}: the files are on different children")
         return await source.copy_file_range(call, fd_in, offset_in, fd_out, offset_out, length, flags)
 
@@ -416,7 +423,7 @@ class Distribute(Translator, Placed):
 
     async def fgetxattr(self, call: Call, fd: Fd, name: str | None) -> Xattrs:
         _refuse_read(name)
-        if await self._is_dir(call, fd.gfid):
+        if await self._is_open_dir(call, fd):
             return await self.getxattr(call, Loc(fd.gfid), name)
         return _without_own(await (await settled(self.dht, call, fd)).fgetxattr(call, fd, name))
 
@@ -436,7 +443,7 @@ class Distribute(Translator, Placed):
         )
 
     async def fsetxattr(self, call: Call, fd: Fd, values: Mapping[str, bytes], flags: int = 0) -> Acknowledged:
-        if await self._is_dir(call, fd.gfid):
+        if await self._is_open_dir(call, fd):
             return await self.setxattr(call, Loc(fd.gfid), values, flags)
         _refuse_write(values)
         return await change_file(self.dht, call, fd, lambda child, call: child.fsetxattr(call, fd, values, flags))
@@ -453,7 +460,7 @@ class Distribute(Translator, Placed):
         return await self.tasks.start(dir_ops.change_xattrs(self.dht, call, loc.gfid, remove, remove))
 
     async def fremovexattr(self, call: Call, fd: Fd, name: str) -> Acknowledged:
-        if await self._is_dir(call, fd.gfid):
+        if await self._is_open_dir(call, fd):
             return await self.removexattr(call, Loc(fd.gfid), name)
         _refuse_write((name,))
         return await change_file(self.dht, call, fd, lambda child, call: child.fremovexattr(call, fd, name))
@@ -473,7 +480,7 @@ class Distribute(Translator, Placed):
         return await change_file(self.dht, call, at, lambda child, call: child.xattrop(call, at, kind, values))
 
     async def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> Xattrs:
-        if await self._is_dir(call, fd.gfid):
+        if await self._is_open_dir(call, fd):
             return await self.xattrop(call, Loc(fd.gfid), kind, values)
         _refuse_write(values)
         return await change_file(self.dht, call, fd, lambda child, call: child.fxattrop(call, fd, kind, values))
@@ -488,21 +495,32 @@ class Distribute(Translator, Placed):
         return (await wherever(self.dht, at, place, wind))[1]
 
     async def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Locked:
-        if (fd.slots.get(self) is None and await self._is_dir(call, fd.gfid)) or fd.is_dir:
+        if await self._is_open_dir(call, fd):
             return await (await mds_child(self.dht, fd.gfid)).lk(call, fd, command, flock)
         return await lock_file(self.dht, call, fd, command, flock)
 
     async def inodelk(self, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock) -> Acknowledged:
-        at = Loc(loc.gfid)
-        if flock.type == LockType.UNLOCK and await self._inner_locks.release(call, domain, at, command, flock):
+        return await self._inodelk(call, domain, loc, command, flock)
+
+    async def finodelk(self, call: Call, domain: str, fd: Fd, command: LockCommand, flock: Flock) -> Acknowledged:
+        """Lock by gfid, which follows a migration. An unlinked file cannot migrate, and is locked through its fd."""
+        try:
+            return await self._inodelk(call, domain, fd, command, flock)
+        except OSError as error:
+            if error.errno not in ABSENT or self not in fd.slots or fd.is_dir:
+                raise
+        return await place_of_fd(self.dht, fd).finodelk(call, domain, fd, command, flock)
+
+    async def _inodelk(
+        self, call: Call, domain: str, target: Loc | Fd, command: LockCommand, flock: Flock
+    ) -> Acknowledged:
+        at = Loc(target.gfid)
+        if flock.type == LockType.UNLOCK and await self._inner_locks.release(call, domain, target, command, flock):
             return Acknowledged()
         if flock.type == LockType.UNLOCK or command == LockCommand.GET:
             return await self._at_holder(call, at, lambda child: child.inodelk(call, domain, at, command, flock))
         take = self._inner_locks.take
         return await self._at_holder(call, at, lambda child: take(child, call, domain, at, command, flock))
-
-    async def finodelk(self, call: Call, domain: str, fd: Fd, command: LockCommand, flock: Flock) -> Acknowledged:
-        return await self.inodelk(call, domain, Loc(fd.gfid), command, flock)
 
     async def entrylk(
         self, call: Call, domain: str, loc: Loc, name: bytes | None, command: EntryLockCommand, type: LockType

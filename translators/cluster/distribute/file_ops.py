@@ -215,7 +215,7 @@ def write(children: Children, call: Call, fd: Fd, data: Buffer, offset: int, fla
 
 async def change_file(children: Children, call: Call, target: Loc | Fd, wind: Wind[R]) -> R:
     """Call a fop that changes xattrs. Its reply would not reveal a migration, so the file is looked up first."""
-    place, copied_to = await _locate_for_change(children, target)
+    place, copied_to = await locate_for_change(children, target)
     reply = await wind(place, call)
     if copied_to is not None:
         await _repeat(children, call, target, copied_to, wind)
@@ -233,7 +233,7 @@ async def set_attributes(
 
     Until then the target is a link file, and would be mistaken for the file itself if its mode changed.
     """
-    place, copied_to = await _locate_for_change(children, target)
+    place, copied_to = await locate_for_change(children, target)
     if copied_to is None:
         return await wind(place, call, new)
     if new.mode is not None:
@@ -243,7 +243,7 @@ async def set_attributes(
     return _without_migrating_mode(await wind(place, call, new))
 
 
-async def _locate_for_change(children: Children, target: Loc | Fd) -> tuple[Translator, Translator | None]:
+async def locate_for_change(children: Children, target: Loc | Fd) -> tuple[Translator, Translator | None]:
     """Return the child that has a file, and the target if the file is migrating."""
     if isinstance(target, Fd) and _state_of(children, target) is not None:
         await settled(children, children.own_call(), target)  # a lookup cannot show that the fd is on an old link file

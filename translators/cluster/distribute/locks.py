@@ -16,6 +16,7 @@ from volgraph.graph import (
     Acknowledged,
     Call,
     EntryLockCommand,
+    Fd,
     Flock,
     Gfid,
     Loc,
@@ -189,7 +190,7 @@ class InnerLocks:
                 self._keep(owner, left)
             raise
 
-    async def release(self, call: Call, domain: str, at: Loc, command: LockCommand, flock: Flock) -> bool:
+    async def release(self, call: Call, domain: str, at: Loc | Fd, command: LockCommand, flock: Flock) -> bool:
         """Release locks on the children that granted them. Return False if none is recorded for this owner."""
         owner = call.client, call.lk_owner, domain, at.gfid
         held = self._taken.get(owner, [])
@@ -198,7 +199,7 @@ class InnerLocks:
         errors = list[OSError]()
         for child in dict.fromkeys(child for child, _, _ in covered or held):
             try:
-                await child.inodelk(call, domain, at, command, flock)
+                await _unlock_inode(child, call, domain, at, command, flock)
             except OSError as error:
                 errors += [] if error.errno in ABSENT else [error]  # if absent, the lock went with the file
         if errors:
@@ -213,6 +214,18 @@ class InnerLocks:
             self._taken[owner] = taken
         else:
             self._taken.pop(owner, None)
+
+
+async def _unlock_inode(
+    child: Translator, call: Call, domain: str, at: Loc | Fd, command: LockCommand, flock: Flock
+) -> None:
+    """Unlock by gfid, or through the fd if the file was unlinked while it was locked."""
+    try:
+        await child.inodelk(call, domain, Loc(at.gfid), command, flock)
+    except OSError as error:
+        if error.errno not in ABSENT or not isinstance(at, Fd):
+            raise
+        await child.finodelk(call, domain, at, command, flock)
 
 
 def _covers(unlock: Flock, start: int, length: int) -> bool:

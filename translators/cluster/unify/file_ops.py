@@ -373,12 +373,17 @@ class FileOps(Translator):
         return self._wait_for_inodelk(call, domain, fd, flock)
 
     def _wait_for_inodelk(self, call: Call, domain: str, target: Loc | Fd, flock: Flock) -> Awaitable[Acknowledged]:
+        def wait(place: Translator, loc: Loc) -> Awaitable[Acknowledged]:
+            if isinstance(target, Fd):  # the gfid of an unlinked file no longer resolves
+                return place.finodelk(call, domain, target, LockCommand.WAIT, flock)
+            return place.inodelk(call, domain, loc, LockCommand.WAIT, flock)
+
         unlock = attrs.evolve(flock, type=LockType.UNLOCK)
         return wait_for_lock(
             self.members,
             call,
             target,
-            lambda place, loc: place.inodelk(call, domain, loc, LockCommand.WAIT, flock),
+            wait,
             lambda place: place.inodelk(call, domain, Loc(target.gfid), LockCommand.SET, unlock),
         )
 

@@ -874,7 +874,7 @@ class Shard(Translator, Placed):
             if keep_size and end > max(-(-before.length // block_size), 1) * block_size:
                 raise fail(errno.EOPNOTSUPP, "fallocate beyond the end of a sharded file")
             if length > block_size:
-                space = await self.child.statfs(internal_call(call), Loc(fd.gfid))
+                space = await self.child.statfs(internal_call(call), Loc(ROOT_GFID))
                 if length > space.bavail * space.frsize:
                     raise fail(errno.ENOSPC, fd.gfid)
             file = self._files[fd.gfid]

@@ -5,10 +5,25 @@ from __future__ import annotations
 import errno
 import os
 import stat as mode_bits
+from collections.abc import Awaitable
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, Capability, Loc, NewAttributes
+from volgraph.graph import (
+    NULL_GFID,
+    ROOT_GFID,
+    ROOT_LOC,
+    SEEK_DATA,
+    Call,
+    Capability,
+    Fd,
+    Flock,
+    Loc,
+    LockCommand,
+    LockType,
+    NewAttributes,
+    XattropKind,
+)
 
-from .harness import Chapter, FopBench, at, holds, same
+from .harness import OTHER, OWNER, Chapter, FopBench, at, holds, same
 
 names = Chapter()
 
@@ -294,6 +309,66 @@ async def the_contents_of_an_unlinked_file_stay_reachable_through_an_open_fd(ben
     await bench.top.writev(bench.call(), fd, b"HERE", 5)
     same(bytes((await bench.top.readv(bench.call(), fd, 100, 0)).data), b"STILLHERE", "contents")
     same((await bench.top.fstat(bench.call(), fd)).iatt.size, 9, "size")
+
+
+@names()
+async def every_fd_fop_works_on_an_unlinked_file(bench: FopBench) -> None:
+    linked, unlinked = await bench.created(b"linked"), await bench.created(b"unlinked")
+    expected = await _fd_fop_results(bench, linked)
+    await bench.top.unlink(bench.call(), at(ROOT_GFID, b"unlinked"))
+    for (fop, found), (_, wanted) in zip(await _fd_fop_results(bench, unlinked), expected, strict=True):
+        if wanted == "success":
+            same(found, wanted, f"{fop} on an unlinked file")
+
+
+async def _fd_fop_results(bench: FopBench, fd: Fd) -> list[tuple[str, str]]:
+    """Call every fop that takes an open file. Return each one's name, with "success" or its error."""
+    calls: list[tuple[str, tuple[object, ...]]] = [
+        ("writev", (fd, b"DATA" * 1000, 0)),
+        ("readv", (fd, 4000, 0)),
+        ("fstat", (fd,)),
+        ("fsetattr", (fd, NewAttributes(mode=0o600, mtime_ns=10**18))),
+        ("seek", (fd, 0, SEEK_DATA)),
+        ("rchecksum", (fd, 0, 4000)),
+        ("copy_file_range", (fd, 0, fd, 4000, 100)),
+        ("fallocate", (fd, 0, 0, 6000)),
+        ("zerofill", (fd, 10, 2000)),
+        ("discard", (fd, 10, 2000)),
+        ("ftruncate", (fd, 100)),
+        ("fsetxattr", (fd, {"user.key": b"value"})),
+        ("fgetxattr", (fd, "user.key")),
+        ("fremovexattr", (fd, "user.key")),
+        ("fxattrop", (fd, XattropKind.ADD_ARRAY, {"trusted.conformance": bytes(4)})),
+        ("lk", (fd, LockCommand.WAIT, Flock(LockType.WRITE))),
+        ("lk", (fd, LockCommand.SET, Flock(LockType.UNLOCK))),
+        ("finodelk", ("conformance", fd, LockCommand.WAIT, Flock(LockType.WRITE))),
+        ("finodelk", ("conformance", fd, LockCommand.SET, Flock(LockType.UNLOCK))),
+        ("fsync", (fd,)),
+        ("flush", (fd,)),
+    ]
+    results = []
+    for fop, args in calls:
+        try:
+            await getattr(bench.top, fop)(bench.call(), *args)
+        except OSError as error:
+            results.append((fop, str(error)))
+        else:
+            results.append((fop, "success"))
+    return results
+
+
+@names(needs=Capability.LOCKS)
+async def a_finodelk_outlives_an_unlink_and_can_be_released(bench: FopBench) -> None:
+    fd = await bench.created()
+
+    def finodelk(owner: bytes, type: LockType) -> Awaitable[object]:
+        return bench.top.finodelk(bench.call(owner), "conformance", fd, LockCommand.SET, Flock(type))
+
+    await finodelk(OWNER, LockType.WRITE)
+    await bench.top.unlink(bench.call(), at(ROOT_GFID, b"file"))
+    await bench.refuses(errno.EAGAIN, finodelk, OTHER, LockType.WRITE)
+    await finodelk(OWNER, LockType.UNLOCK)
+    await finodelk(OTHER, LockType.WRITE)
 
 
 @names()
