@@ -20,7 +20,8 @@ class Quota(ChangeHook):
         async with self.locked("usage"):
             if self.used is None:
                 self.used = await self.count()
-            if change.growth > 0 and self.used + change.growth > self.limit:
+            exceeds = change.growth > 0 and self.used + change.growth > self.limit
+            if exceeds and not change.call.internal:  # a heal is counted, but never refused
                 raise fail(errno.EDQUOT, change.path)
             used, self.used = self.used, None  # a failed change may be partly applied: count again
             reply = await apply()

@@ -250,7 +250,7 @@ class Call:
 
     - `client`: the connection. Its locks and fds are released together.
     - `lk_owner`: the lock owner within that connection.
-    - `pid`: negative for internal calls, such as those of a heal.
+    - `pid`: the caller's process, or a negative number if the call is `internal`.
     - `stamp_ns`, `stamp_flags`: the caller's time, and which timestamps the brick sets to it (storage/posix with
       `option ctime`).
     - `attributes`: False if the caller needs no attributes in the reply. A node may then omit them.
@@ -266,6 +266,14 @@ class Call:
     stamp_ns: int = 0
     stamp_flags: int = 0
     attributes: bool = True
+
+    @property
+    def internal(self) -> bool:
+        """Whether a translator makes this call to maintain the volume, as in a heal or a migration.
+
+        Such a call repeats a change that the volume has already accepted, so a policy must not refuse it.
+        """
+        return self.pid < 0
 
     def with_xdata(self, xdata: Xdata | None) -> Call:
         """Return a copy of this call with its xdata replaced."""

@@ -176,7 +176,7 @@ class BlockTransform(Translator):
         reply = await self.relay(Translator.lookup, call, loc)
         if not reply.iatt.is_file:
             return reply
-        added: dict[str, Any] = {ENCODED_KEY: 1} if call.pid < 0 else {}
+        added: dict[str, Any] = {ENCODED_KEY: 1} if call.internal else {}
         limit = call.asked(CONTENT_KEY)
         if isinstance(limit, int) and reply.iatt.size <= min(limit, READ_MAX):
             with suppress(OSError):  # the key is optional, and a read will report the error

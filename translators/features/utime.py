@@ -48,7 +48,7 @@ class Utime(Translator):
 
         A call that already has one keeps it, because a client has set it. A healer (negative pid) sets times itself.
         """
-        if call.stamp_flags or call.pid < 0 or not stamp:
+        if call.stamp_flags or call.internal or not stamp:
             return call
         return stamped(call, self.seams.clock.time_ns(), stamp)
 

@@ -98,7 +98,7 @@ class ReadAhead(OptIn):
     # --- reads --------------------------------------------------------------------------------------------------------
 
     async def _readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Data:
-        if (flags | fd.flags) & UNCACHED or call.xdata or call.pid < 0 or size <= 0 or offset < 0:
+        if (flags | fd.flags) & UNCACHED or call.xdata or call.internal or size <= 0 or offset < 0:
             return await self.child.readv(call, fd, size, offset, flags)
         stream = self._streams.pop(fd, None)
         if stream is None or not (offset == stream.position or _page_of(offset) in stream.pages):

@@ -185,7 +185,7 @@ class WriteBehind(OptIn):
         while self._pending and not self._has_space(len(data)):
             await self._pending[0].done
         _raise_deferred(file)
-        is_plain = not ((flags | fd.flags) & SYNCHRONOUS or call.xdata or call.pid < 0 or self._writes_through)
+        is_plain = not ((flags | fd.flags) & SYNCHRONOUS or call.xdata or call.internal or self._writes_through)
         fits = 0 < len(data) <= self.window and 0 <= offset <= OFFSET_MAX - len(data)
         if is_plain and fits and file.has_written and (file.iatt is not None or not call.attributes):
             self._defer(call, fd, data, offset)

@@ -179,7 +179,7 @@ def check_trust(call: Call, gfid: Gfid, values: Mapping[str, bytes]) -> None:
 
     Raises EPERM unless the call is internal, and EINVAL unless it sets only that key, to `0`, on the root.
     """
-    if call.pid >= 0 or call.uid:
+    if not call.internal or call.uid:
         raise fail(errno.EPERM, SUSPECT_KEY)
     if gfid != ROOT_GFID or dict(values) != {SUSPECT_KEY: b"0"}:
         raise fail(errno.EINVAL, SUSPECT_KEY)

@@ -128,7 +128,7 @@ class Stamps(ABC, Generic[F, S]):
         That holds after an error too, because a failed write may set the mtime. A healer's write is stamped even if the
         file has drifted: the healer has saved the edit, and is replacing it.
         """
-        return self._is_from_mirror(call, gfid, file) and (call.pid < 0 or self._is_unedited(gfid, file))
+        return self._is_from_mirror(call, gfid, file) and (call.internal or self._is_unedited(gfid, file))
 
     def end_write(self, gfid: Gfid, file: F) -> None:
         if not self._is_in_window(gfid):  # read the clock again: the write may have been slow

@@ -164,7 +164,7 @@ class Subject(Protocol):
 
 def exempt(call: Call) -> bool:
     """Return whether the caller is never refused: root or an internal call."""
-    return call.uid == 0 or call.pid < 0
+    return call.uid == 0 or call.internal
 
 
 def in_group(call: Call, gid: int) -> bool:

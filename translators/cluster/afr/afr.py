@@ -184,7 +184,7 @@ class Afr(Assembly):
                 await self.crawler.want_copies(there.gfid, self.wanted_copies.of(new.name))
         if _told(call, new):
             await self._protect_versions(new.gfid)
-        return await self.name_changes.move(call, old, new, None if call.pid < 0 else self._protect_versions)
+        return await self.name_changes.move(call, old, new, None if call.internal else self._protect_versions)
 
     async def _protect_versions(self, gfid: Gfid) -> None:
         """Protect versions of an object that the caller has not seen, before it removes or replaces a name.
@@ -405,7 +405,7 @@ class Afr(Assembly):
         if not offset or listing is None or listing.learns:
             marks = self.replicas.keys.asked
         asking = call.with_xdata({**(call.xdata or {}), **marks}) if marks else call
-        certain = self.strict_reads and call.pid >= 0
+        certain = self.strict_reads and not call.internal
 
         async def compare(listing: JoinedListing, entries: Sequence[Entry]) -> None:
             await compare_listed(listing, call.with_xdata(marks), fd, size, offset, entries)
@@ -484,7 +484,7 @@ class Afr(Assembly):
     async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
         if name == MISSED_KEY:
             return await upper_journal_page(self, call)
-        if name is not None and name in INDICES and call.pid < 0:
+        if name is not None and name in INDICES and call.internal:
             return Xattrs({name: bytes(INDEX_GFID_OF_KEY[name])})
         refuse_hidden(self.replicas.keys, name)
         return hide_own(self.replicas.keys, await self._read(Translator.getxattr, call, loc, name))
@@ -548,4 +548,4 @@ def _told(call: Call, loc: Loc) -> bool:
 
     Clients of a server supply none, nor does a rename to a name that was free.
     """
-    return loc.gfid != NULL_GFID or call.pid < 0
+    return loc.gfid != NULL_GFID or call.internal

@@ -217,7 +217,7 @@ def iatt_for(call: Call, found: Found) -> Iatt:
 
 
 def is_from_translator(call: Call) -> bool:
-    return call.pid < 0 or any(key.startswith("trusted.") for key in call.xdata or ())
+    return call.internal or any(key.startswith("trusted.") for key in call.xdata or ())
 
 
 def children_with_name(found: Found) -> Sequence[Translator]:

@@ -84,7 +84,7 @@ def refuse_reserved(call: Call, new: Loc) -> None:
 
     Calls from translators (negative pid) are allowed.
     """
-    if new.name in RESERVED and new.parent == ROOT_GFID and call.pid >= 0:
+    if new.name in RESERVED and new.parent == ROOT_GFID and not call.internal:
         raise refusal(errno.EPERM, f"the name {os.fsdecode(new.name)} is reserved by cluster/unify")
 
 

@@ -126,7 +126,7 @@ async def with_unclean_flag(members: Members, call: Call, entry: LookedUp) -> Lo
 
     Only an afr reads the key, so lookups by applications skip the extra round trip.
     """
-    if entry.iatt.gfid != ROOT_GFID or call.pid >= 0 or SUSPECT_KEY in (entry.xdata or {}):
+    if entry.iatt.gfid != ROOT_GFID or not call.internal or SUSPECT_KEY in (entry.xdata or {}):
         return entry
     outcomes = await members.ask_children(Translator.lookup, call, ROOT_LOC)
     if not any(SUSPECT_KEY in (outcome.value.xdata or {}) for outcome in outcomes if outcome.value is not None):

@@ -188,7 +188,7 @@ class Dispatcher:
         """Call the fop of a decoded request."""
         if self.locks_waiting >= LOCKS_WAITING_MAX and procedure.blocks(args):
             raise fail(errno.ENOLCK)
-        if procedure.fop in INTERNAL_LOCKS or (call.pid < 0 and procedure.fop == "lookup"):
+        if procedure.fop in INTERNAL_LOCKS or (call.internal and procedure.fop == "lookup"):
             self.serves_cluster = True
         if procedure.locks and self.lease is not None:
             self.lease.watch()

@@ -100,7 +100,7 @@ async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, b
     That afr has seen only the clean replicas, so the unclean ones are rebuilt from those before any brick is told.
     Raises EPERM unless this is an internal call, EINVAL for any other value, and EIO if something could not be healed.
     """
-    if call.pid >= 0:
+    if not call.internal:
         raise fail(errno.EPERM, SUSPECT_KEY)
     if dict(values) != {SUSPECT_KEY: TRUSTED}:
         raise fail(errno.EINVAL, SUSPECT_KEY)

@@ -47,7 +47,7 @@ async def settle_inode(afr: ReplicaSet, gfid: Gfid) -> None:
 
 async def _inspect_for_read(afr: ReplicaSet, call: Call, target: Loc | Fd) -> frozenset[int]:
     """Return the good copies. An open file is settled first if an application has taken a lock, which may guard it."""
-    is_open_file = isinstance(target, Fd) and not target.is_dir and call.pid >= 0
+    is_open_file = isinstance(target, Fd) and not target.is_dir and not call.internal
     state = afr.replicas.inodes.known(target.gfid)
     if is_open_file and (state.settled_at if state else 0) < afr.replicas.locked_at:
         await settle_inode(afr, target.gfid)
@@ -160,7 +160,7 @@ def _agreed(afr: ReplicaSet, call: Call, inspection: Inspection) -> frozenset[in
     For internal calls one good copy is enough. If the other replicas are unclean, only an afr above can restore them,
     and to do so it has to read what is here.
     """
-    quorum = afr.replicas.quorum if call.pid >= 0 else Quorum(len(afr.children), 1)
+    quorum = Quorum(len(afr.children), 1) if call.internal else afr.replicas.quorum
     return certain(inspection.good, _may_change(inspection), quorum, inspection.witnesses)
 
 

@@ -140,9 +140,9 @@ async def assign_gfid(
             if without_gfid and len(found) > 1 and all(iatt.is_file for iatt in found):
                 afr.replicas.saved_anew.add(found[0].gfid)  # a common name does not make them identical
     refusing = [child for child in saved if child in outcomes and outcomes[child].errno == errno.ENODATA]
-    if refusing and found and found[0].is_file and call.pid >= 0:
+    if refusing and found and found[0].is_file and not call.internal:
         await _settle_backup(afr, loc, found[0], refusing[0])
-    elif refusing and found and found[0].is_dir and call.pid >= 0:
+    elif refusing and found and found[0].is_dir and not call.internal:
         await _settle_successor(afr, loc, found[0], refusing[0])
     elif len(found) > 1 and found[0].is_file:
         await afr.healer.examine(found[0].gfid)
@@ -385,8 +385,8 @@ async def lookup(
 
     `way` is the ancestor chain of the object. ESTALE is raised unless it leads there on every replica.
     """
-    settled = settled or call.pid < 0
-    if loc.name.startswith(GLUSTERFS_OWN) and call.pid >= 0:
+    settled = settled or call.internal
+    if loc.name.startswith(GLUSTERFS_OWN) and not call.internal:
         raise fail(errno.EPERM, f"{afr.name}: the name is reserved for GlusterFS's healer")
     voters = await good_copies(afr, call, loc.parent) if loc.name else frozenset(afr.replicas.up)
     if not afr.replicas.quorum.met(afr.replicas.up):
@@ -397,7 +397,7 @@ async def lookup(
     asked = call.xdata
     if asked and "gfid-req" in asked:
         asked = {key: value for key, value in asked.items() if key != "gfid-req"}
-    if call.pid < 0 and loc.gfid == ROOT_GFID:
+    if call.internal and loc.gfid == ROOT_GFID:
         asked = {**(asked or {}), afr.replicas.keys.suspect: 1}
     outcomes = await look(afr, call, loc, asked, way)
     answer = fast_lookup(afr, loc, generation, moment, outcomes, voters)
@@ -431,7 +431,7 @@ async def lookup_settled(afr: ReplicaSet, call: Call, loc: Loc) -> LookedUp:
     would differ without a pending counter. Raises EBUSY if the outcome cannot be settled now.
     """
     bits = call.asked(SETTLE_KEY)
-    kinds = [kind for kind in Kind if call.pid < 0 and isinstance(bits, int) and bits >> kind & 1]
+    kinds = [kind for kind in Kind if call.internal and isinstance(bits, int) and bits >> kind & 1]
     await afr.transactions.close(loc.gfid)
     reply = await lookup(afr, call, loc)
     gfid = reply.iatt.gfid
@@ -490,13 +490,13 @@ async def _holders(
         if versions and not directory.sources <= versions.keys():
             await _confirm(afr, call, loc, versions)
         settled = settled or parent.may_change  # the change is in progress, or its dirty flag brings the healer
-        if call.pid >= 0:
+        if not call.internal:
             _record_lacking(afr, parent, loc, outcomes, list(versions))
         moved = next((objects[child] for child, rule in selection.stale.items() if rule is Rule.MISPLACED), None)
         if versions and not (settled or moved or conflict(versions.values())):
             iatt = versions[min(versions)]
             moved = iatt if await _was_moved_out_of_band(afr, parent, directory, loc, outcomes, iatt) else None
-    elif loc.named and call.pid >= 0 and versions and any(each.errno in DAMAGED for each in outcomes.values()):
+    elif loc.named and not call.internal and versions and any(each.errno in DAMAGED for each in outcomes.values()):
         _record_lacking(afr, await inspect(afr, call, loc.parent), loc, outcomes, list(versions))
 
     difference = conflict(versions.values())
@@ -527,7 +527,7 @@ async def _select(
     afr: ReplicaSet, call: Call, directory: Directory, name: bytes, objects: Mapping[int, Iatt]
 ) -> Selection | None:
     """Run `select_versions`. Return None if the result is provisional, or exceeds the budget of an application."""
-    prober = Prober(afr, afr.replicas.own_call(), directory, QUERIES_MAX if call.pid >= 0 else math.inf)
+    prober = Prober(afr, afr.replicas.own_call(), directory, math.inf if call.internal else QUERIES_MAX)
     try:
         entry = await read_entry(prober, name, objects)
         selection = await prober.run(select_versions(entry))
@@ -564,7 +564,7 @@ async def _reply(
     afr.replicas.inodes[gfid].learn(inspection)
     if loc.named and not settled and _may_be_edited(afr, gfid, inspection) and await afr.healer.examine(gfid):
         return await lookup(afr, call, loc, settled=True)  # the edit is journaled now
-    if afr.strict_reads and call.pid >= 0 and may_be_undone(afr, inspection):
+    if afr.strict_reads and not call.internal and may_be_undone(afr, inspection):
         certain = await _quorum_reply(afr, call, outcomes, inspection, gfid)
         if certain is not None:
             return certain

@@ -158,7 +158,7 @@ class JoinedListing:
         An object parked on a good replica was put there by the healer of an afr above, whose internal calls must find
         it again.
         """
-        if call.pid < 0:
+        if call.internal:
             found = await inspect(self.afr, self.afr.replicas.own_call(), gfid)
             if self.first in found.readable and not found.split:
                 return tuple(each for each in HIDDEN if each != PARKED_PREFIX)

@@ -243,7 +243,7 @@ def retry_with_owner_access(fop: F) -> F:
             return fop(self, call, *args, **kwargs)
         except PermissionError:
             brick: Brick = self.node.brick
-            if call.pid >= 0 or brick.privileged:
+            if not call.internal or brick.privileged:
                 raise
         except OSError as error:
             if self.node.calls_for_check(error):

@@ -248,7 +248,7 @@ class XattrWriter:
 
         The reserve applies only below a mirror. Healers are exempt, because they copy what a replica already has.
         """
-        if call.pid < 0 or call.client not in mirrors or all(key.startswith(AFR_PREFIX) for key in values):
+        if call.internal or call.client not in mirrors or all(key.startswith(AFR_PREFIX) for key in values):
             return nullcontext()
         return self.metadata.reserving(gfid, at, values, ROOT_CHANGELOG_BYTES if gfid == ROOT_GFID else CHANGELOG_BYTES)
 

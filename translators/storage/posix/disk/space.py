@@ -187,7 +187,7 @@ class Reserve:
             return
         self._refresh()
         self._credit = 0 if self._full else CREDIT
-        if self._full and call.pid >= 0:
+        if self._full and not call.internal:
             raise fail(errno.ENOSPC, f"less than the reserve is free ({self.wanted})")
 
     def _refresh(self) -> None:

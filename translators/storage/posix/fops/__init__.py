@@ -8,5 +8,4 @@ xattr_ops       xattrs, including the changelog counters
 lock_ops        locks; dispatch of all fops under `io-mode worker`
 times           timestamps from GlusterFS clients, on a brick that stores them
 context         shared helpers: resolving a loc or an fd, and replying to xdata requests
-lazy_replies    replies that build their `Iatt` on demand
 """

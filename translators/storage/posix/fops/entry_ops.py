@@ -92,7 +92,7 @@ class EntryFops:
         if call.uid:
             access_checks.check_search(brick, call, parent_fd)
         found = brick.find_and_repair(loc.parent, parent_fd, loc.name)
-        if call.pid < 0 and access_checks.is_closed_to_healers(brick, found):
+        if call.internal and access_checks.is_closed_to_healers(brick, found):
             raise fail(errno.EACCES, os.fsdecode(loc.name))
         if found.gfid == NULL_GFID and not self._adopted(call, found, loc.parent):
             raise fail(errno.ENODATA, os.fsdecode(loc.name))

@@ -47,7 +47,6 @@ from ..disk.metadata import InodeMetadata
 from ..disk.paths import READ_DIRECTORY
 from ..fds import O_SYNC, OPEN_FLAGS, WRITING, OpenDirectory, OpenFile, Slot
 from ..lifecycle import PosixLifecycle
-from . import lazy_replies
 from .context import ObjectResolver, XdataReplies
 
 # --- reusable read buffers --------------------------------------------------------------------------------------------
@@ -226,7 +225,7 @@ class ContentFops:
             if count < 0 or not end:  # part of the range is not cached
                 return node.on_thread(slot, _read_cold, disk, slot.gfid, slot.hidden, size, offset)
             del buffer[count:]
-        return ReadyReply(lazy_replies.Data(buffer, slot, st, end) if call.attributes else Data(buffer, None, end))
+        return ReadyReply(Data(buffer, Iatt(slot.gfid, st, slot.hidden) if call.attributes else None, end))
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
@@ -259,7 +258,10 @@ class ContentFops:
         finally:
             if is_stamped:
                 stamps.end_write(slot.gfid, descriptor)
-        written = Written(count) if pre is None else lazy_replies.Written(count, slot, pre, disk.fstat(descriptor))
+        written = Written(count)
+        if pre is not None:
+            written.pre = Iatt(slot.gfid, pre, slot.hidden)
+            written.post = Iatt(slot.gfid, disk.fstat(descriptor), slot.hidden)
         if answers:
             written.xdata = answers
         if (slot.flags | flags) & O_SYNC:

@@ -157,14 +157,14 @@ class ListingFops:
             return None
         except OSError as error:
             if error.errno == errno.EACCES:  # the directory is readable but not searchable
-                if call.pid < 0:
+                if call.internal:
                     raise  # retried with the owner's permissions
                 return Entry(name, number)
             if error.errno not in DAMAGED and error.errno not in UNUSABLE:
                 raise
             return Entry(name, number, kind)
         kind = found.st.st_mode >> 12
-        if found.gfid == NULL_GFID or (call.pid < 0 and access_checks.is_closed_to_healers(self.node.brick, found)):
+        if found.gfid == NULL_GFID or (call.internal and access_checks.is_closed_to_healers(self.node.brick, found)):
             return Entry(name, number, kind)
         iatt = found.iatt
         answers = self.xdata.about(call, iatt, found.where, (slot.gfid, name)) if call.xdata else None

@@ -300,7 +300,7 @@ class ClientTimes:
         flags, now = call.stamp_flags, call.stamp_ns
         if flags:
             of_object, of_parents = Stamp(flags & Stamp.ALL), Stamp(flags >> PARENT_SHIFT & Stamp.ALL)
-        elif call.pid < 0:
+        elif call.internal:
             of_object = of_parents = Stamp(0)
         else:
             now = self.node.seams.clock.time_ns()
