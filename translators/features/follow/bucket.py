@@ -6,39 +6,51 @@ obstore's async calls need asyncio, so its blocking calls run on threads. It is 
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import queue
 import re
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import attrs
 
-from volgraph.graph import ReplyFuture, Translator
+from volgraph.graph import ReplyFuture, Translator, fail
 from volgraph.graph.status import Code, Remedy, refusal
 
-from .target import PIECE_BYTES, KeyRefused, Metadata, Sink, Source, Target
+from .helpers import for_each
+from .target import PIECE_BYTES, RETRY_PAUSES, STAGING, Archived, KeyRefused, Metadata, Sink, Source, Target
 
 R = TypeVar("R")
+
+log = logging.getLogger("volgraph")
 
 PART_BYTES = 8 << 20
 """The largest object that is sent in one request, and the smallest part of a larger one."""
 PARTS_MAX = 9000
 COPY_BYTES_MAX = 5 * 10**9
 THREADS = 32
+CHECKSUMS = {"checksum_algorithm": "SHA256"}
+PROBE_KEY = f"{STAGING}probe"
 REQUEST_SECONDS, TRANSFER_SECONDS = 60, 900
-"""The time limits of a request without and with file contents. A part must get through a slow uplink."""
+"""The time limits of a request, and of an upload or a copy. A part must get through a slow uplink."""
+BRIEF_RETRIES = {"max_retries": 2}
+PATIENT_RETRIES = {
+    "max_retries": 12,
+    "backoff": {"init_backoff": timedelta(seconds=2), "max_backoff": timedelta(seconds=30), "base": 3},
+}
+"""obstore's own retries cannot be cancelled. They are patient only where it sends many requests in one call."""
 
 # --- credentials ------------------------------------------------------------------------------------------------------
 
 
 class Cloud(NamedTuple):
     variables: Mapping[str, str]
-    """obstore's configuration key for each variable of the environment or the credentials file."""
+    """obstore's configuration key for each variable of the environment or the credentials file. The last wins."""
     logins: Sequence[Sequence[str]]
     """The sets of variables that suffice. With none of them, obstore would ask the metadata service."""
     endpoint_key: str = "endpoint"
@@ -51,6 +63,10 @@ CLOUDS = {
             "AWS_ACCESS_KEY_ID": "access_key_id",
             "AWS_SECRET_ACCESS_KEY": "secret_access_key",
             "AWS_SESSION_TOKEN": "session_token",
+            "AWS_DEFAULT_REGION": "region",
+            "AWS_REGION": "region",
+            "AWS_ENDPOINT_URL": "endpoint",
+            "AWS_ENDPOINT_URL_S3": "endpoint",
         },
         [("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")],
     ),
@@ -64,6 +80,7 @@ CLOUDS = {
             "AZURE_STORAGE_ACCOUNT_NAME": "account_name",
             "AZURE_STORAGE_ACCOUNT_KEY": "account_key",
             "AZURE_STORAGE_SAS_KEY": "sas_key",
+            "AZURE_STORAGE_ENDPOINT": "endpoint",
             **{name: name.removeprefix("AZURE_").lower() for name in _AZURE_APPLICATION},
         },
         [
@@ -72,6 +89,8 @@ CLOUDS = {
         ],
     ),
 }
+_AZURE_LOGINS = {"account_key": "access_key", "client_secret": "client_secret", "sas_key": "sas_token"}
+"""The credential type for each configuration key, in order of precedence."""
 URL = re.compile(rf"({'|'.join(CLOUDS)})://([A-Za-z0-9][A-Za-z0-9._-]*)((?:/(?!\.\.?(?:/|$))[^/\\?#\x00-\x1f]+)*)/?")
 PREFIX_BYTES_MAX = 120
 """With a path of 900 bytes, a key stays below the clouds' limit of 1,024."""
@@ -125,43 +144,81 @@ class BucketSettings:
         return {key: given[name] for name, key in self.cloud.variables.items() if given.get(name)}
 
 
-def open_store(settings: BucketSettings, credentials: Mapping[str, str], timeout: float) -> Any:
-    """Construct an obstore store. This sends no request."""
+def open_store(
+    settings: BucketSettings, given: Mapping[str, str], timeout: float, retries: Mapping[str, object]
+) -> Any:
+    """Construct an obstore store from the spec and the `given` configuration. This sends no request.
+
+    obstore starts from the environment, so each variable that would outrank our settings is overridden.
+    """
     from obstore import store
 
     parts = URL.fullmatch(settings.url)
     assert parts is not None
     scheme, bucket, prefix = parts.groups()
-    config = {
-        **credentials,
-        settings.cloud.endpoint_key: settings.endpoint,
-        "region": scheme == "s3" and settings.region,
-    }
+    endpoint = settings.endpoint or given.get("endpoint")
+    provider: Callable[[], object] | None = None
+    config: dict[str, object] = {**given, settings.cloud.endpoint_key: endpoint, "skip_signature": False}
+    if scheme == "s3":
+        config |= {"aws_endpoint_url_s3": endpoint, "region": settings.region or given.get("region")}
+        keys = {name: given.get(name) for name in ("access_key_id", "secret_access_key")}
+        if settings.credentials_file and all(keys.values()):  # only a provider can unset the session token
+            provider = {**keys, "token": given.get("session_token"), "expires_at": None}.copy
+    elif scheme == "az":
+        config["use_emulator"] = False if endpoint else None
+        if settings.credentials_file:
+            config["credential_type"] = next((kind for key, kind in _AZURE_LOGINS.items() if key in given), None)
     client: dict[str, object] = {"timeout": timedelta(seconds=timeout), "connect_timeout": timedelta(seconds=10)}
-    if settings.endpoint and settings.endpoint.startswith("http:"):
-        client["allow_http"] = True
+    if endpoint and endpoint.startswith("http:") and (settings.endpoint or settings.credentials_file):
+        client["allow_http"] = True  # the environment alone cannot turn TLS off
     cls: Any = {"s3": store.S3Store, "gs": store.GCSStore, "az": store.AzureStore}[scheme]
     return cls(
         bucket,
         prefix=prefix.strip("/") or None,
-        config={key: value for key, value in config.items() if value},
+        config={key: value for key, value in config.items() if value is not None},
         client_options=client,
-        retry_config={"max_retries": 4, "retry_timeout": timedelta(seconds=30)},
+        retry_config={**retries, "retry_timeout": timedelta(seconds=timeout)},  # counted from the first attempt
+        credential_provider=provider,
     )
 
 
-# --- requests ---------------------------------------------------------------------------------------------------------
+class Stores(NamedTuple):
+    """Clients of one bucket that differ in their time limit and retries."""
 
-ERRNOS = {
-    "AlreadyExistsError": errno.EEXIST,
-    "PreconditionError": errno.EEXIST,
-    "NotFoundError": errno.ENOENT,
-    "FileNotFoundError": errno.ENOENT,
-    "PermissionDeniedError": errno.EACCES,
-    "UnauthenticatedError": errno.EACCES,
+    quick: Any
+    slow: Any
+    patient: Any
+
+    @classmethod
+    def open(cls, settings: BucketSettings, given: Mapping[str, str]) -> Stores:
+        return cls(
+            open_store(settings, given, REQUEST_SECONDS, BRIEF_RETRIES),
+            open_store(settings, given, TRANSFER_SECONDS, BRIEF_RETRIES),
+            open_store(settings, given, TRANSFER_SECONDS, PATIENT_RETRIES),
+        )
+
+
+# --- errors -----------------------------------------------------------------------------------------------------------
+
+CAUSES = {
+    errno.EEXIST: ("AlreadyExistsError", "PreconditionError"),
+    errno.ENOENT: ("NotFoundError", "FileNotFoundError"),
+    errno.EACCES: ("PermissionDeniedError", "UnauthenticatedError", "ExpiredToken", "401", "403"),
+    errno.ENOMEDIUM: ("InvalidObjectState", "ObjectNotInActiveTierError", "BlobArchived", "BlobBeingRehydrated"),
+    errno.ENOSPC: ("QuotaExceeded", "XMinioAdminBucketQuotaExceeded", "507"),
+    errno.EOPNOTSUPP: ("NotImplemented", "NotImplementedError", "501"),
+    errno.EAGAIN: ("RequestTimeout", "408", "429", "502", "503", "504"),
+    errno.EINVAL: ("400",),
+    errno.EREMOTEIO: ("500",),
 }
-"""The errno for each of obstore's exceptions, by class name. Any other is EINVAL for the statuses 400 and 500,
-by which servers reject a key, and EIO otherwise."""
+"""The error codes of stores, the exception classes of obstore and the HTTP statuses for each errno."""
+ERRNOS = {cause: number for number, causes in CAUSES.items() for cause in causes}
+RETRIES = {errno.EAGAIN: len(RETRY_PAUSES), errno.EREMOTEIO: 2}
+"""How often a request is repeated. The status 500 may be final, because some stores reject a key with it."""
+REFUSALS = (errno.EINVAL, errno.EREMOTEIO, errno.EEXIST, errno.EACCES, errno.EOPNOTSUPP, errno.ENOMEDIUM)
+"""The errors of a write that may concern only its key, such as one that was a directory, or the source of a copy."""
+ERROR_WORDS = re.compile("SlowDown|InternalError")
+"""obstore takes these words for an error even in the key, which the last reply of a multipart upload quotes."""
 
 
 def _as_oserror(error: Exception, secrets: Sequence[str]) -> OSError:
@@ -169,15 +226,62 @@ def _as_oserror(error: Exception, secrets: Sequence[str]) -> OSError:
     text = str(error)
     for secret in secrets:
         text = text.replace(secret, "***")
-    status = re.search(r"status code: (\d{3}[A-Za-z ]*)", text)
+    status = re.search(r"status code: ((\d{3})[A-Za-z ]*)", text)
     code = re.search(r"<Code>(\w{1,60})</Code>", text)
     causes = re.findall(r'message: "([^"]{1,100})"|(TimedOut|InvalidCertificate)', text)
     if status:
         summary = status[1].strip() + (f" ({code[1]})" if code else "")
     else:
         summary = "".join(causes[-1]) if causes else re.sub(r"\?\S+", "", text.partition("\n")[0])[:200]
-    is_rejected = status is not None and status[1].startswith(("400", "500"))
-    return OSError(ERRNOS.get(type(error).__name__, errno.EINVAL if is_rejected else errno.EIO), summary)
+    clues = (code[1] if code else "", type(error).__name__, status[2] if status else "")
+    number = next(filter(None, map(ERRNOS.get, clues)), errno.ENOTCONN if "HTTP error" in text else errno.EIO)
+    if number == errno.ENOMEDIUM:
+        return Archived(number, "it is archived on the target")
+    return OSError(number, summary)
+
+
+@contextmanager
+def _writing(key: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno in REFUSALS:
+            raise KeyRefused(error.errno, error.strerror, key) from None
+        raise
+
+
+# --- requests ---------------------------------------------------------------------------------------------------------
+
+
+class _Download:
+    """Reads one version of an object, in as many requests as it takes. Its methods block."""
+
+    def __init__(self, store: Any, key: str) -> None:
+        reply = store.get(key)
+        self._get = partial(store.get, key)
+        self.metadata, self._size, self._etag = dict(reply.attributes), reply.meta["size"], reply.meta["e_tag"]
+        self._chunks: Iterator[Any] | None = reply.stream(1)
+        self._offset = 0
+
+    @property
+    def is_complete(self) -> bool:
+        return bool(self._offset >= self._size)
+
+    def read(self) -> bytes:
+        """Return the next piece. Raise an error only if nothing arrived; a later call then sends a new request."""
+        if self._chunks is None:
+            reply = self._get(options={"range": (self._offset, self._size), "if_match": self._etag})
+            self._chunks = reply.stream(1)
+        piece = bytearray()
+        try:
+            while len(piece) < min(PIECE_BYTES, self._size - self._offset):
+                piece += next(self._chunks)
+        except Exception:
+            self._chunks = None
+            if not piece:
+                raise
+        self._offset += len(piece)
+        return bytes(piece)
 
 
 class _Pipe:
@@ -200,11 +304,15 @@ class BucketTarget(Target):
     concurrency = 16
 
     def __init__(self, settings: BucketSettings, owner: Translator) -> None:
-        self._settings, self._tasks = settings, owner.tasks
+        self._settings, self._tasks, self._clock = settings, owner.tasks, owner.seams.clock
         self._threads = owner.seams.blocking.alone(THREADS)
         self._credentials: dict[str, str] | None = None
-        self._store: Any = None
-        self._slow_store: Any = None
+        self._stores = Stores(None, None, None)
+        self._checksums: Mapping[str, str] | None = None if settings.url.startswith("s3:") else {}
+        """The configuration of checksum headers that the bucket needs, or None until an upload has shown it."""
+        self._has_conditional_writes = True
+        self._empty_objects = set[int]()
+        """The hashes of the listed entries that are known not to be directory markers."""
         self._in_flight: set[ReplyFuture[Any]] = set()
 
     def close(self) -> None:
@@ -212,15 +320,16 @@ class BucketTarget(Target):
 
     async def _connect(self) -> None:
         """Read the credentials, which may have been replaced."""
-        credentials = self._settings.credentials()
+        credentials = await self._threads.run(self._settings.credentials)  # the file may be in our own mount
         if credentials != self._credentials:
-            open_with = partial(open_store, self._settings, credentials)
-            stores = self._start(lambda: (open_with(REQUEST_SECONDS), open_with(TRANSFER_SECONDS)), credentials)
-            self._store, self._slow_store = await stores
+            self._stores = await self._open(credentials, self._checksums or {})
             self._credentials = credentials
 
+    def _open(self, credentials: Mapping[str, str], checksums: Mapping[str, str]) -> ReplyFuture[Stores]:
+        return self._start(partial(Stores.open, self._settings, {**credentials, **checksums}), credentials)
+
     def _start(self, request: Callable[[], R], credentials: Mapping[str, str] | None = None) -> ReplyFuture[R]:
-        secrets = list((credentials or self._credentials or {}).values())
+        secrets = [value for key, value in (credentials or self._credentials or {}).items() if key != "region"]
 
         def run() -> R:
             try:
@@ -233,31 +342,72 @@ class BucketTarget(Target):
         reply.when_settled(lambda: self._in_flight.discard(reply))
         return reply
 
+    async def _request(self, request: Callable[[], R], retries: Mapping[int, int] = RETRIES) -> R:
+        """Send a request, and repeat it after a transient error."""
+        for attempt, pause in enumerate(RETRY_PAUSES):
+            try:
+                return await self._start(request)
+            except OSError as error:
+                if attempt >= retries.get(error.errno or 0, 0):
+                    raise
+            await self._clock.sleep(pause)
+        return await self._start(request)
+
+    # --- reading ------------------------------------------------------------------------------------------------------
+
     async def list(self, prefix: str, visit: Callable[[str, str], object]) -> None:
         await self._connect()
         for abandoned in tuple(self._in_flight) if not prefix else ():  # it could change an object after the listing
             with suppress(OSError):
                 await abandoned
-        pages = await self._start(lambda: iter(self._store.list(prefix or None, chunk_size=500)))
+        try:
+            await self._list(self._stores.quick, prefix, visit)
+        except OSError as error:
+            if error.errno not in RETRIES:
+                raise
+            await self._list(self._stores.patient, prefix, visit)  # a listing cannot continue after an error
+
+    async def _list(self, store: Any, prefix: str, visit: Callable[[str, str], object]) -> None:
+        """obstore strips the slash from a directory marker, so only a request distinguishes it from an empty object."""
+        confirmed = set[int]() if not prefix else self._empty_objects
+
+        async def visit_empty(entry: Mapping[str, Any]) -> None:
+            identity = hash((entry["path"], entry["last_modified"]))
+            found = entry if identity in self._empty_objects else await self._head(entry["path"])
+            if found is not None:
+                visit(entry["path"], _etag(found))
+                if not found["size"]:
+                    confirmed.add(identity)
+
+        pages = await self._start(lambda: iter(store.list(prefix or None, chunk_size=500)))
         while page := await self._start(lambda: next(pages, None)):
             for each in page:
-                visit(each["path"], _etag(each))
+                if each["size"]:
+                    visit(each["path"], _etag(each))
+            await for_each((each for each in page if each["path"] and not each["size"]), visit_empty, self.concurrency)
+        self._empty_objects = confirmed
+
+    async def _head(self, key: str) -> Mapping[str, Any] | None:
+        with suppress(FileNotFoundError):
+            return dict(await self._request(partial(self._stores.quick.head, key)))
+        return None
 
     async def get(self, key: str, sink: Sink | None) -> Metadata:
-        reply = await self._start(
-            partial(self._store.get, key, options={"head": True})
-            if sink is None
-            else partial(self._slow_store.get, key)
-        )
-        metadata = dict(reply.attributes)
-        if sink is not None:
-            pieces = reply.stream(PIECE_BYTES)
-            while (piece := await self._start(lambda: next(pieces, None))) is not None:
-                await sink(bytes(piece))
-        return metadata
+        if sink is None:
+            return dict((await self._request(partial(self._stores.quick.get, key, options={"head": True}))).attributes)
+        download = await self._request(partial(_Download, self._stores.quick, key))
+        retries = dict.fromkeys((*RETRIES, errno.ENOTCONN, errno.EIO), len(RETRY_PAUSES))
+        while not download.is_complete:
+            try:
+                piece = await self._request(download.read, retries)
+            except FileExistsError:
+                raise OSError(errno.ESTALE, "it was replaced on the target during the download") from None
+            await sink(piece)
+        return download.metadata
+
+    # --- writing ------------------------------------------------------------------------------------------------------
 
     async def put(self, key: str, source: Source, size: int, metadata: Metadata) -> str:
-        upload = partial(self._slow_store.put, key, attributes=dict(metadata))
         pieces, length = list[bytes](), 0
         while length <= PART_BYTES and (piece := await source()):
             pieces.append(piece)
@@ -265,8 +415,15 @@ class BucketTarget(Target):
         first = b"".join(pieces)
         pieces.clear()
         if length <= PART_BYTES:
-            return await self._written(key, self._start(partial(upload, first, use_multipart=False)))
-        pipe = _Pipe()
+            with _writing(key):
+                return await self._put_once(key, first, attributes=dict(metadata))
+        if ERROR_WORDS.search(key):
+            raise KeyRefused(errno.EINVAL, os.strerror(errno.EINVAL), key)
+        if self._checksums is None:  # this upload cannot be repeated with them
+            await self._put_once(PROBE_KEY, b"probe")
+            with suppress(PermissionError):
+                await self.delete([PROBE_KEY])
+        upload, pipe = partial(self._stores.patient.put, key, attributes=dict(metadata)), _Pipe()
         reply = self._start(
             partial(upload, iter(pipe), chunk_size=max(PART_BYTES, size // PARTS_MAX), max_concurrency=2)
         )
@@ -279,38 +436,66 @@ class BucketTarget(Target):
             pipe.pieces.put(b"")
         finally:
             pipe.pieces.put(None)  # read only if the end was not reached
-        return await self._written(key, reply)
+        with _writing(key):
+            return _etag(await reply)
+
+    async def _put_once(self, key: str, data: bytes, **options: object) -> str:
+        """Upload an object in one request.
+
+        Object Lock requires a checksum header, which some stores reject. It is sent once a bucket has demanded it.
+        """
+
+        async def send(stores: Stores) -> str:
+            return _etag(await self._request(partial(stores.slow.put, key, data, use_multipart=False, **options)))
+
+        had_checksums = self._checksums
+        try:
+            etag = await send(self._stores)
+            self._checksums = self._checksums or {}
+        except OSError as error:
+            if error.errno != errno.EINVAL or had_checksums or not self._settings.url.startswith("s3:"):
+                raise
+            etag = await send(stores := await self._open(self._credentials or {}, CHECKSUMS))
+            self._stores, self._checksums = stores, CHECKSUMS
+        return etag
 
     async def create(self, key: str, data: bytes) -> str:
         try:
-            return _etag(await self._start(partial(self._slow_store.put, key, data, mode="create")))
-        except FileExistsError:  # obstore repeats a request whose reply was lost, and then finds its own object
-            reply = await self._start(partial(self._slow_store.get, key))
+            return await self._create(key, data)
+        except FileExistsError:  # a request whose reply was lost is repeated, and then finds its own object
+            reply = await self._request(partial(self._stores.slow.get, key))
             meta = reply.meta
             if meta["size"] != len(data) or bytes(await self._start(reply.bytes)) != data:
                 raise
             return _etag(meta)
 
+    async def _create(self, key: str, data: bytes) -> str:
+        if self._has_conditional_writes:
+            try:
+                return await self._put_once(key, data, mode="create")
+            except OSError as error:
+                if error.errno != errno.EOPNOTSUPP:
+                    raise
+            self._has_conditional_writes = False
+            log.info("%s has no conditional writes, so only one process at a time may send to it", self._settings.url)
+        if await self._head(key):
+            raise fail(errno.EEXIST, key)
+        return await self._put_once(key, data)
+
     async def copy(self, old: str, new: str, size: int) -> str:
         if size > COPY_BYTES_MAX:
             raise KeyRefused(errno.EFBIG, os.strerror(errno.EFBIG), new)
-        return await self._written(new, self._start(lambda: self._slow_store.copy(old, new) or self._store.head(new)))
-
-    async def _written(self, key: str, reply: ReplyFuture[Any]) -> str:
-        try:
-            return _etag(await reply)
-        except OSError as error:
-            if error.errno in (errno.EINVAL, errno.EEXIST, errno.EACCES):  # as for a key that was a directory
-                raise KeyRefused(error.errno, error.strerror, key) from None
-            raise
+        with _writing(new):
+            await self._request(partial(self._stores.slow.copy, old, new))
+            return _etag(await self._request(partial(self._stores.quick.head, new)))
 
     async def delete(self, keys: Sequence[str]) -> None:
         try:
-            await self._start(partial(self._store.delete, [*keys]))
+            await self._request(partial(self._stores.quick.delete, [*keys]))
         except FileNotFoundError:  # only S3 counts an absent object as deleted, and continues with the others
             for key in keys:
                 with suppress(FileNotFoundError):
-                    await self._start(partial(self._store.delete, key))
+                    await self._request(partial(self._stores.quick.delete, key))
 
 
 def _etag(reply: Mapping[str, Any]) -> str:

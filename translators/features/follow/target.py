@@ -13,6 +13,8 @@ Source: TypeAlias = Callable[[], Awaitable[bytes]]
 Sink: TypeAlias = Callable[[bytes], Awaitable[object]]
 
 PIECE_BYTES = 1 << 20
+RETRY_PAUSES = (1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 30.0, 30.0)
+"""The seconds between the attempts of a throttled request, or of a download that has lost its connection."""
 
 RESERVED = ".volgraph"
 """The directory on the target for everything but the files that are stored under their own paths."""
@@ -31,6 +33,7 @@ class Archived(OSError):
 class Target(ABC):
     """A store of objects. Each change of one object is atomic. Errors are `OSError`.
 
+    ENOTCONN means that the target is unreachable, and ENOSPC or EDQUOT that it is full.
     An *etag* is a text that changes whenever an object is written.
     """
 
@@ -39,11 +42,14 @@ class Target(ABC):
 
     @abstractmethod
     async def list(self, prefix: str, visit: Callable[[str, str], object]) -> None:
-        """Call `visit` with the key and etag of every object. `prefix` is empty, or ends with a slash."""
+        """Call `visit` with the key and etag of every object, at least once. `prefix` is empty, or ends in a slash."""
 
     @abstractmethod
     async def get(self, key: str, sink: Sink | None) -> Metadata:
-        """Pass an object to `sink` in pieces, if there is one, and return its metadata. Errors: ENOENT, `Archived`."""
+        """Pass an object to `sink` in pieces, if there is one, and return its metadata.
+
+        An interrupted download continues from its offset. Errors: ENOENT, `Archived`, ESTALE (replaced meanwhile).
+        """
 
     @abstractmethod
     async def put(self, key: str, source: Source, size: int, metadata: Metadata) -> str:

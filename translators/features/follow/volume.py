@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any
 
 import anyio
+import anyio.lowlevel
 import attrs
 
 from volgraph.graph import (
@@ -35,14 +36,13 @@ from volgraph.graph import (
     Translator,
     children_first,
     fail,
-    read_in_full,
 )
 from volgraph.graph.helpers import NO_FILES, entries_of
-from volgraph.graph.sparse import write_sparse
+from volgraph.graph.sparse import SparseReader, write_sparse
 from volgraph.graph.status.diagnosis import down_reason
 
 from .helpers import GONE, ancestors_of, for_each, joined, list_directory, look_up, making, name_of, parent_of
-from .target import PIECE_BYTES, RESERVED, STAGING, KeyRefused, Metadata, Sink, Source, Target, source_of
+from .target import PIECE_BYTES, RESERVED, RETRY_PAUSES, STAGING, KeyRefused, Metadata, Sink, Source, Target, source_of
 
 METADATA_KEY = "user.volgraph.follow"
 CONNECT_SECONDS = 15.0
@@ -133,10 +133,29 @@ class VolumeTarget(Target):
 
     async def get(self, key: str, sink: Sink | None) -> Metadata:
         iatt = await self._file(key)
-        for offset in range(0, iatt.size, PIECE_BYTES) if sink else ():
-            assert sink is not None
-            size = min(PIECE_BYTES, iatt.size - offset)
-            await sink(bytes(await read_in_full(self._top, self._call, Fd(iatt.gfid), size, offset)))
+        metadata = await self._metadata(iatt)
+        reader, done = SparseReader(self._top, self._call, Fd(iatt.gfid), iatt.size), 0
+        while sink is not None and (piece := await self._next_piece(reader)):
+            offset, data = piece
+            for at in range(done, offset, PIECE_BYTES):  # a hole
+                await anyio.lowlevel.checkpoint()
+                await sink(bytes(min(PIECE_BYTES, offset - at)))
+            await sink(data)
+            done = reader.offset
+        return metadata
+
+    async def _next_piece(self, reader: SparseReader) -> tuple[int, bytes] | None:
+        """Read from an object. If the connection is lost, wait for the target to reconnect."""
+        for pause in RETRY_PAUSES:
+            try:
+                return await anext(reader, None)
+            except OSError as error:
+                if error.errno not in (errno.ENOTCONN, errno.ETIMEDOUT):
+                    raise
+            await self._owner.seams.clock.sleep(pause)
+        return await anext(reader, None)
+
+    async def _metadata(self, iatt: Iatt) -> Metadata:
         try:
             stored = (await self._top.getxattr(self._call, Loc(iatt.gfid), METADATA_KEY)).values[METADATA_KEY]
             return {str(name): str(value) for name, value in json.loads(stored).items()}

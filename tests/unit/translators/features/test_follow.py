@@ -871,7 +871,7 @@ def stores(monkeypatch):
     """The credentials of each attempt to construct a store. No store is constructed."""
     attempts = []
 
-    def open_store(settings, credentials, timeout):
+    def open_store(settings, credentials, timeout, retries):
         attempts.append(credentials)
         raise ValueError(f"cannot log in with {list(credentials.values())}")
 
