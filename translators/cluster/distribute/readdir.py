@@ -8,7 +8,7 @@ would delete those files from its own copy.
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from volgraph.graph import Call, Entries, Entry, Fd, Gfid, Loc, ReplyFuture, Translator, fail
 from volgraph.graph.features import LISTING_BYTES
@@ -17,7 +17,7 @@ from volgraph.graph.replies import DIRECTORY, FILE
 from .dir_heal import layout_of
 from .layout import Layout, child_for, has_link_mode, has_migrating_mode, linkto_of, without_migrating_mode
 from .lookup import find
-from .members import OF_FILES, Children, are_offline, asking, without_own
+from .members import OF_FILES, Children, are_offline, asking, joined, permissions, without_own
 
 ENTRY_BYTES = 24
 """The bytes that an entry takes from the caller's size limit, in addition to its name."""
@@ -59,12 +59,12 @@ async def _part(child: Translator, call: Call, fd: Fd, size: int, offset: int) -
         return await child.readdir(call, fd, size, offset)
 
 
-async def _duplicates(coming: Collection[ReplyFuture[Entries]]) -> set[bytes] | None:
-    """Return the names that several children have, or None unless every child has returned its whole listing.
+async def _duplicates(coming: Collection[ReplyFuture[Entries]]) -> dict[bytes, list[Entry]] | None:
+    """Return the entries of each name that several children have, or None unless every child's listing is whole.
 
     Only these names need to be hashed, and hashing takes a tenth of the time of a listing.
     """
-    met, duplicates = set[bytes](), set[bytes]()
+    met, duplicates = dict[bytes, Entry](), dict[bytes, list[Entry]]()
     for answer in coming:
         try:
             reply = await answer
@@ -72,9 +72,10 @@ async def _duplicates(coming: Collection[ReplyFuture[Entries]]) -> set[bytes] | 
             return None
         if not reply.end:
             return None
-        names = {entry.name for entry in reply.entries}
-        duplicates |= names & met
-        met |= names
+        entries = {entry.name: entry for entry in reply.entries}
+        for name in entries.keys() & met.keys():
+            duplicates.setdefault(name, [met[name]]).append(entries[name])
+        met |= entries
     return duplicates if coming else None
 
 
@@ -117,8 +118,39 @@ class Listing:
         if not 0 <= offset < len(self._behind):
             return Entries([], end=True)
         self._rewind(offset)
-        layout = await layout_of(self.children, fd.gfid)
         duplicates = await _duplicates(coming.values())
+        page = await self._fill(call, fd, size, offset, coming, duplicates, plus=plus)
+        if plus and len(self.on) > 1:
+            await self._join_directories(call, fd, page.entries, duplicates or {})
+        return page
+
+    async def _join_directories(
+        self, call: Call, fd: Fd, entries: Sequence[Entry], duplicates: Mapping[bytes, Sequence[Entry]]
+    ) -> None:
+        """Give each subdirectory the attributes that a lookup returns. One copy has only its own child's times."""
+        unknown = list[Entry]()
+        for entry in entries:
+            if entry.kind == DIRECTORY and entry.iatt is not None and entry.name not in (b".", b".."):
+                copies = [each.iatt for each in duplicates.get(entry.name, ()) if each.iatt is not None]
+                if len(set(map(permissions, copies))) == 1:
+                    entry.iatt = joined(entry.iatt, copies)
+                else:
+                    unknown.append(entry)
+        await self._refresh_attrs(call, fd, unknown)
+
+    async def _fill(
+        self,
+        call: Call,
+        fd: Fd,
+        size: int,
+        offset: int,
+        coming: dict[int, ReplyFuture[Entries]],
+        duplicates: Mapping[bytes, object] | None,
+        *,
+        plus: bool,
+    ) -> Entries:
+        """Collect the entries of a page. `coming` has the replies that were already requested, by child index."""
+        layout = await layout_of(self.children, fd.gfid)
         child, behind = self._behind[offset]
         entries: list[Entry] = []
         free_space = size
@@ -136,7 +168,7 @@ class Listing:
             if reply.entries and reply.entries[-1].offset == behind:
                 raise fail(errno.EIO, f"{self.on[child].name}: the listing offset does not advance")
             files = [entry.name for entry in reply.entries if entry.kind != DIRECTORY]
-            hashes = self.children.hashes_of(files if duplicates is None else duplicates.intersection(files))
+            hashes = self.children.hashes_of(files if duplicates is None else duplicates.keys() & files)
             for entry in reply.entries:
                 behind = entry.offset
                 if (shown := self._shown_as(entry, plus)) is None:
@@ -229,7 +261,7 @@ class Listing:
             asked = [self.children.tasks.start(self._found(call, fd, entry.name, entry.gfid)) for entry in some]
             for entry, answer in zip(some, asked, strict=True):
                 now = await answer
-                if now is not None and now.gfid == entry.gfid:
+                if now is not None and now.gfid == entry.gfid and now.iatt is not None:
                     entry.iatt, entry.xdata = now.iatt, now.xdata
 
     async def _found(self, call: Call, fd: Fd, name: bytes, gfid: Gfid | None) -> Entry | None:
