@@ -605,7 +605,9 @@ class Shard(Translator, Placed):
         return whole
 
     async def seek(self, call: Call, fd: Fd, offset: int, what: int) -> Sought:
-        file, _ = await self._check_fd_access(call, fd, os.O_RDONLY)
+        if self not in fd.slots:  # an open file may seek in any access mode
+            await self._check_fd_access(call, fd, os.O_RDONLY)
+        file = await self._file(call, fd)
         if not file.block_size:
             return await self.child.seek(call, fd, offset, what)
         if what not in (SEEK_DATA, SEEK_HOLE):
