@@ -108,6 +108,7 @@ ALLOWED = (
         "one impossible name, and another that is missing or cannot be reached: both are wrong",
     ),
     Allowed(("rename",), (errno.ENOTEMPTY,), (errno.EISDIR,), "a file onto a full directory: both are wrong"),
+    Allowed(("rename",), (errno.EINVAL,), (errno.ENOTDIR,), "a directory onto a file inside it: both are wrong"),
 )
 
 

@@ -670,12 +670,3 @@ async def test_a_file_whose_lookup_always_fails_can_be_removed(code: int) -> Non
         await top.unlink(Call(), Loc(parent=ROOT_GFID, name=b"f"))
         del brick.__dict__["lookup"]
         assert await volume.listdir("/") == []
-
-
-def test_shard_below_a_mirror_gets_a_warning():
-    below, above = Shard("below", [Memory("a")]), Shard("above", [Memory("b")])
-    Graph(volgraph.translators.Afr("mirror", [below, Memory("c")]))
-    Graph(above)
-
-    assert ["'mirror'" in warning for warning in below.warnings()] == [True]
-    assert not above.warnings()

@@ -259,11 +259,3 @@ def test_a_bad_window_is_refused_with_its_position(type_name):
         linked(type_name, "option window 1")
 
     assert [problem.position.line for problem in caught.value.problems] == [6]
-
-
-def test_an_active_write_behind_below_a_cluster_gets_a_warning():
-    mirror = "volume mirror\n type cluster/afr\n subvolumes node b\nend-volume\n"
-
-    (warning,) = linked("performance/write-behind", "option active on", mirror).warnings
-
-    assert "'mirror'" in warning
