@@ -1,0 +1,215 @@
+"""Every order of the built-in translators behaves like a plain directory, or is reported as misplaced.
+
+CI runs all pairs and the triples that have failed before. `make soak` runs all triples.
+"""
+
+import itertools
+import os
+from contextlib import asynccontextmanager
+from random import Random
+
+import anyio
+import pytest
+
+from tests.support.cases import soak_except
+from tests.support.stack_matrix import CLUSTERS, KINDS, Stack
+from volgraph.graph import misplaced_nodes
+from volgraph.graph.admin import Following, find_all
+from volgraph.graph.status import Code
+from volgraph.testing.model.reference import PlainDirectory
+from volgraph.testing.model.rules import LeftOut
+from volgraph.testing.model.runner import Machine, Tally
+from volgraph.testing.model.steps import Plan
+from volgraph.testing.model.subject import StackedDirectory
+
+pytestmark = pytest.mark.anyio
+
+PAIRS, TRIPLES = (["/".join(kinds) for kinds in itertools.product(KINDS, repeat=depth)] for depth in (2, 3))
+CI_TRIPLES = ["afr/server/unify", "afr/cipher/unify", "afr/server/shard", "shard/distribute/afr"]
+
+MISPLACED_BELOW = {
+    "afr": {"distribute", "shard", "trash", "follow"},
+    "unify": {"trash", "follow"},
+    "distribute": {"distribute", "trash", "follow"},
+    "shard": {"shard", "trash", "follow"},
+    "cipher": {"cipher"},
+}
+"""The expected reports, so that a declaration cannot exempt further stacks unnoticed."""
+FILE_BYTES = 150_000  # three blocks of shard
+
+
+@pytest.mark.parametrize("order", [*PAIRS, *soak_except(TRIPLES, ci=CI_TRIPLES)])
+async def test_stack_works_or_is_reported(order, tmp_path):
+    stack = Stack(order, tmp_path)
+    pairs = itertools.combinations(stack.kinds, 2)
+    with anyio.fail_after(300):
+        if any(lower in MISPLACED_BELOW.get(upper, ()) for upper, lower in pairs):
+            await check_reported(stack)
+            return
+        model = Model(stack, Random(order))
+        await check_operations(model)
+        if "afr" in stack.kinds:
+            await check_mirror_outages(model)
+            await check_disk_replacement(model)
+        elif set(CLUSTERS) & set(stack.kinds):
+            await check_pool_outage(model)
+        if "trash" in stack.kinds:
+            await check_trash_restore(stack)
+        if "follow" in stack.kinds:
+            await check_offsite_restore(stack)
+
+
+class Model:
+    """A plain directory that receives the same steps as a stack, across reopens."""
+
+    def __init__(self, stack, random):
+        self.stack, self.random, self.changes = stack, random, 0
+        (stack.root / "plain").mkdir(0o755)
+        plain = PlainDirectory(os.fsencode(stack.root / "plain"))
+        excluded = {"umask": "it would outlast the test"}
+        if "trash" in stack.kinds:
+            excluded["nlink"] = "a removed file that is still open has a link in the trash"
+        self.machine = Machine(plain, None, Tally(), LeftOut(excluded))
+
+    @asynccontextmanager
+    async def opened(self):
+        """Open the stack, and compare everything before and after the block."""
+        async with self.stack.opened() as vol:
+            self.machine.stack = StackedDirectory(vol)
+            try:
+                await self.machine.compare_all()
+                yield vol
+                await self.machine.compare_all()
+            finally:
+                self.machine.plain.close_all()
+
+    async def change(self):
+        """Change the files of the previous call in every way, create new ones, and add random steps."""
+        old, new = b"d%d" % self.changes, b"d%d" % (self.changes + 1)
+        if not self.changes:
+            await self.machine.get_ready()
+        self.changes += 1
+        steps = [
+            ("mkdir", new, 0o755),
+            *(("write_bytes", b"%s/%d" % (new, each), self.random.randbytes(FILE_BYTES)) for each in range(4)),
+            ("unlink", old + b"/0"),
+            ("truncate", old + b"/1", 70_000),
+            ("link", old + b"/2", new + b"/link"),
+            ("rename", old + b"/3", new + b"/3"),
+            ("rename", old, new + b"/old"),
+            ("open", 0, b"temporary", "w+b", 0o600),
+            ("unlink", b"temporary"),
+            ("pwrite", 0, b"text", 100_000),
+            ("ftruncate", 0, 10),
+            ("close", 0),
+        ]
+        plan = Plan.drawn(self.random)
+        for step in itertools.chain(steps, plan.play(self.machine.possible, self.machine.scene(plan))):
+            await self.machine.make(step)
+        for slot in list(self.machine.plain.files):
+            await self.machine.make(("close", slot))
+
+
+async def assert_heals(vol, verify=False):
+    report = await vol.heal(verify=verify)
+    assert report.clean, report
+    health = await vol.health()
+    assert health.verdict == "healthy", str(health)
+
+
+async def check_reported(stack):
+    async with stack.opened() as vol:
+        health = await vol.health()
+        reported = {finding.message for finding in health.findings if finding.code == Code.MISPLACED}
+        assert health.verdict == "degraded"
+        assert reported
+        assert reported == {problem.message for problem in misplaced_nodes(vol.graph.top)}
+
+
+async def check_operations(model):
+    for verify in (False, True):
+        async with model.opened() as vol:
+            await model.change()
+            await assert_heals(vol, verify)
+
+
+async def check_mirror_outages(model):
+    """Each outage also shows that the heal after the previous one was complete."""
+    stack = model.stack
+    for disks in (stack.replica(0), stack.replica(1), stack.replica(0)[:1]):
+        with stack.offline(disks):
+            async with model.opened() as vol:
+                await model.change()
+                assert (await vol.health()).verdict == "degraded"
+        async with model.opened() as vol:
+            await assert_heals(vol)
+
+
+async def check_disk_replacement(model):
+    stack = model.stack
+    stack.erase(stack.replica(0)[:1])
+    async with stack.opened() as vol:
+        for each in stack.volumes:
+            remedies = [remedy for finding in (await each.health()).findings for remedy in finding.remedies]
+            if commands := [remedy.argv for remedy in remedies if "--accept" in remedy.argv and not remedy.host]:
+                await each.heal(accept=commands[0][commands[0].index("--accept") + 1])
+        await assert_heals(vol)
+    with stack.offline(stack.replica(1)):
+        async with model.opened():
+            pass
+
+
+async def check_pool_outage(model):
+    stack = model.stack
+    with stack.offline(stack.disks[:1]):
+        async with stack.opened() as vol:
+            assert (await vol.health()).verdict == "degraded"
+    async with model.opened() as vol:
+        await assert_heals(vol)
+
+
+async def write_project(vol, directory):
+    """Create a small tree, and return the contents of its files by path."""
+    files = {f"{directory}/large": Random(0).randbytes(FILE_BYTES), f"{directory}/sub/small": b"text"}
+    await vol.makedirs(f"{directory}/sub")
+    for path, data in files.items():
+        await vol.write_bytes(path, data)
+    return files
+
+
+async def check_trash_restore(stack):
+    async with stack.opened() as vol:
+        files = await write_project(vol, "/trashed")
+    async with stack.opened() as vol:
+        await vol.write_bytes("/trashed/large", b"overwritten")
+        await vol.unlink("/trashed/sub/small")
+        await vol.rmdir("/trashed/sub")
+    async with stack.opened() as vol:
+        await vol.restore_trash("/trashed/large")
+        await vol.restore_trash("/trashed/sub")
+        assert [path for path, data in files.items() if await vol.read_bytes(path) != data] == []
+
+
+async def check_offsite_restore(stack):
+    async with stack.opened() as vol:
+        await write_project(vol, "/copied")
+        await assert_heals(vol)
+        before = await regular_files(vol, b"/")
+    stack.erase(stack.disks)
+    async with stack.opened():
+        followers = [(each, node) for each in stack.volumes for node in find_all(each.graph.nodes, Following)]
+        vol, node = followers[0]
+        assert not (await vol.admin.restore(source=node.name)).missed
+    async with stack.opened() as vol:
+        assert await regular_files(vol, b"/") == before
+
+
+async def regular_files(vol, directory):
+    """Return a hash of each regular file below a directory, by path."""
+    found = {}
+    async for entry in vol.scandir(directory):
+        if entry.is_dir():
+            found |= await regular_files(vol, entry.path)
+        elif entry.is_file():
+            found[entry.path] = hash(await vol.read_bytes(entry.path))
+    return found
