@@ -24,9 +24,10 @@ import anyio
 import volgraph
 from benchmarks.measure import FULL, Case, Scale, Series, by_turns
 from benchmarks.tables import Row, Table, at_most
-from tests.support import seaweedfs
+from tests.support import s3_servers
 from tests.support.follow import NEVER, Site
 from tests.support.mirrors import disk_mirror
+from tests.support.small_s3 import BUCKET
 from tests.support.waiting import until, wait_until
 from volgraph import Translator
 from volgraph.translators import Client, Follow, Memory
@@ -179,7 +180,7 @@ async def catching_up(workdir: Path, files: int, is_full: bool) -> list[Row]:
         (source / str(number % DIRECTORIES)).mkdir(exist_ok=True)
         (source / str(number % DIRECTORIES) / str(number)).write_bytes(os.urandom(FILE_BYTES))
     to_server, to_bucket = (f"catching up on {files:,} files, to {where}" for where in ("a server", "a bucket"))
-    missing = seaweedfs.missing_programs() or ("" if find_spec("obstore") else "obstore")
+    missing = s3_servers.missing_programs("weed", "rclone") or ("" if find_spec("obstore") else "obstore")
     bucket = Row(to_bucket, not_run=missing or "only in a full run")
     return [
         await beside_rsync(to_server, workdir, source, TURNS if is_full else 1),
@@ -210,10 +211,10 @@ async def beside_rclone(title: str, workdir: Path, source: Path) -> Row:
     """rclone gets as many concurrent transfers as volgraph uses, four times its default."""
     ours, peer = Series(), Series()
     with ExitStack() as stack:
-        server = stack.enter_context(seaweedfs.running_server(new_directory(workdir)))
+        server = stack.enter_context(s3_servers.seaweedfs(new_directory(workdir)))
         server = server._replace(port=stack.enter_context(far_away(server.port)))
         await catch_up(ours, workdir, source, **server.options("ours"))
-        sync = ("sync", "--transfers=16", source, f"s3:{seaweedfs.BUCKET}/peer")
+        sync = ("sync", "--transfers=16", source, f"s3:{BUCKET}/peer")
         await timed(peer, anyio.to_thread.run_sync(server.rclone, *sync))
     return at_most(CATCH_UP_BOUND, "wall", title, ours, "rclone sync", peer)
 

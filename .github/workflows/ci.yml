@@ -26,11 +26,11 @@ jobs:
       matrix:
         target: [check, test, oldest, docs]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # the compatibility tests take earlier releases from the history
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       - run: make ${{ matrix.target }}
@@ -44,10 +44,10 @@ jobs:
       matrix:
         python: ["3.11", "3.12", "3.13", "3.14"]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
       - run: make matrix PYTHONS=python${{ matrix.python }}
@@ -71,9 +71,9 @@ jobs:
         run: |
           apt-get -qq update
           apt-get -qq -y install git make python3-venv libpython3.11-testsuite fuse3 attr \
-            glusterfs-server glusterfs-client rsync btrfs-progs chromium
+            glusterfs-server glusterfs-client rsync btrfs-progs chromium rclone
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0
           persist-credentials: false
@@ -89,11 +89,11 @@ jobs:
       matrix:
         target: [newest] # `make soak` takes longer than a job may
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       - run: make ${{ matrix.target }}

@@ -1,10 +1,9 @@
-"""features/follow with a real S3 server. rclone reads what was written."""
+"""features/follow with SeaweedFS, MinIO and the small server of the other tests. rclone reads what was written."""
 
 import json
 import os
 import signal
 import subprocess
-from importlib.util import find_spec
 
 import anyio
 import pytest
@@ -13,20 +12,24 @@ import volgraph
 from tests.support.commands import VOLGRAPH, command
 from tests.support.follow import NEVER, populate, tree_of
 from tests.support.mirrors import mirror_volfile
-from tests.support.seaweedfs import BUCKET, KEY_ID, SECRET, missing_programs, running_server
+from tests.support.s3_servers import minio, missing_programs, seaweedfs, small_s3
+from tests.support.small_s3 import BUCKET, KEY_ID, SECRET
 from tests.support.waiting import wait_until
 from volgraph.translators import Follow, Memory
 from volgraph.translators.common.encryption import new_key_file
-from volgraph.translators.features.follow.bucket import PART_BYTES
+from volgraph.translators.features.follow.bucket import CHECKSUMS, PART_BYTES, Stores
 
 pytestmark = pytest.mark.anyio
 
+PROGRAMS = {seaweedfs: ["weed"], minio: ["minio"], small_s3: []}
 
-@pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    if missing := missing_programs() or ("" if find_spec("obstore") else "obstore (the extra bucket)"):
+
+@pytest.fixture(scope="module", params=PROGRAMS)
+def server(request, tmp_path_factory):
+    pytest.importorskip("obstore", reason="NOT RUN: obstore (the extra bucket)")
+    if missing := missing_programs("rclone", *PROGRAMS[request.param]):
         pytest.skip(f"NOT RUN: {missing}")
-    with running_server(tmp_path_factory.mktemp("s3")) as running:
+    with request.param(tmp_path_factory.mktemp("s3")) as running:
         yield running
 
 
@@ -116,8 +119,33 @@ async def test_a_file_that_changes_during_its_upload_keeps_its_last_version(serv
     assert server.rclone("cat", f"s3:{BUCKET}/{prefix}/f").stdout == b"old"
 
 
+async def test_directory_markers_do_not_divert_uploads(server, prefix):
+    server.rclone("mkdir", "--s3-directory-markers", f"s3:{BUCKET}/{prefix}")
+    async with opened(server, prefix) as volume:
+        await heal(volume)
+        server.rclone("mkdir", "--s3-directory-markers", f"s3:{BUCKET}/{prefix}/docs")
+        await volume.mkdir("/docs")
+        await volume.write_bytes("/docs/empty", b"")
+        await heal(volume)
+        assert not (await volume.heal()).items
+
+    assert "docs/empty" in listing(server, prefix)
+
+
+async def test_store_accepts_the_checksums_that_object_lock_needs(server, prefix, monkeypatch):
+    open_stores, large = Stores.open, os.urandom(PART_BYTES + 1)
+    monkeypatch.setattr(Stores, "open", lambda settings, given: open_stores(settings, given | CHECKSUMS))
+    async with opened(server, prefix) as volume:
+        await volume.write_bytes("/large", large)
+        await heal(volume)
+        await volume.rename("/large", "/moved")
+        await heal(volume)
+
+    assert server.rclone("cat", f"s3:{BUCKET}/{prefix}/moved").stdout == large
+
+
 async def test_wrong_credentials_are_reported_and_not_shown(server, prefix, tmp_path, caplog):
-    (tmp_path / "wrong").write_text(f"AWS_ACCESS_KEY_ID={KEY_ID}\nAWS_SECRET_ACCESS_KEY=not-{SECRET}\n")
+    (tmp_path / "wrong").write_text(f"AWS_ACCESS_KEY_ID=not-{KEY_ID}\nAWS_SECRET_ACCESS_KEY=not-{SECRET}\n")
     async with opened(server, prefix, credentials_file=tmp_path / "wrong") as volume:
         (failure,) = (await volume.heal()).failed
         health = await volume.health()
