@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import argparse
 import inspect
+import os
+import shlex
+import stat
 import sys
 import textwrap
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, NamedTuple
 
-from volgraph.graph import Graph, Option, Translator, Types, options_of, render
+from volgraph.graph import Graph, Option, Translator, Types, children_first, options_of, render
 from volgraph.graph.admin import Listening, LocalDisk, find_all
 from volgraph.graph.options import nearest
 from volgraph.graph.redaction import secret_options
@@ -35,6 +39,7 @@ from .pages import default_of, facts_of, page, summary_of
 
 FORMATS = ("tree", "mermaid", "dot", "json", "vol", "yaml")
 SPEC_HELP = "a spec file, or gluster://HOST[:PORT]/ID"
+SECRET_FILES = ("key-file", "passphrase-file", "credentials-file")
 HAS_PASSWORD = "this spec contains a password: make it readable only by you (chmod 600 FILE)"
 
 
@@ -82,6 +87,7 @@ async def check(args: argparse.Namespace) -> int:
         for warning in [
             *graph.warnings,
             *_name_clashes(graph),
+            *dict.fromkeys(_exposed_secrets(graph.top)),
             *same_exports(graph),
             *await _unknown_hosts(graph),
         ]:
@@ -98,6 +104,20 @@ async def check(args: argparse.Namespace) -> int:
 async def _unknown_hosts(graph: Graph) -> list[str]:
     servers = find_all(graph.nodes, Listening).items()
     return [f"volume {node.name}: {warning}" for node, server in servers for warning in await server.resolve_hosts()]
+
+
+def _exposed_secrets(top: Translator) -> Iterator[str]:
+    """Warn of world-readable secrets, also in volumes that an option names, such as an off-site target."""
+    for node in children_first(top):
+        for option in options_of(type(node)):
+            value = getattr(node, option.field)
+            if isinstance(value, Translator):
+                yield from _exposed_secrets(value)
+            elif option.key in SECRET_FILES and isinstance(value, str):
+                with suppress(OSError):  # the spec may be meant for another machine or user
+                    if os.stat(value).st_mode & stat.S_IROTH:
+                        fix = shlex.join(("chmod", "o-rwx", value))
+                        yield f"volume {node.name}: the {option.key} is world-readable; run: {fix}"
 
 
 class UnusableBrick(NamedTuple):
