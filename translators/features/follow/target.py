@@ -61,7 +61,7 @@ class Target(ABC):
 
     @abstractmethod
     async def copy(self, old: str, new: str, size: int) -> str:
-        """Copy an object within the target to an unused key, and return its etag. Errors: `KeyRefused`."""
+        """Copy an object within the target, replacing `new`, and return its etag. Errors: ENOENT, `KeyRefused`."""
 
     @abstractmethod
     async def delete(self, keys: Sequence[str]) -> None:

@@ -231,15 +231,31 @@ class VolumeTarget(Target):
 
     async def copy(self, old: str, new: str, size: int) -> str:
         """Make a hard link, which is as good as a copy, since no object is changed in place."""
-        link = partial(self._top.link, self._call, Loc((await self._file(old)).gfid))
+        top, call, source = self._top, self._call, Loc((await self._file(old)).gfid)
+
+        async def link(place: Loc) -> Made:
+            with suppress(FileExistsError):
+                return await top.link(call, source, place)
+            staged = await self._staging_place()
+            made = await top.link(call, source, staged)
+            staged.gfid = source.gfid
+            try:
+                await top.rename(call, staged, place)
+            finally:  # a rename onto another name of the same file succeeds, and keeps both
+                await self._remove(top.unlink, STAGING.encode() + staged.name)
+            return made
+
         return _etag(await self._named(new, link, errno.EOPNOTSUPP, errno.EMLINK, errno.EXDEV, errno.EEXIST))
+
+    async def _staging_place(self) -> Loc:
+        staging = await self._directory(STAGING.rstrip("/").encode(), create=True)
+        assert staging is not None
+        return Loc(parent=staging, name=self._top.seams.new_gfid().hex().encode())
 
     async def _write(self, source: Source, metadata: Metadata, publish: Callable[[Loc], Awaitable[Iatt]]) -> str:
         top, call = self._top, self._call
         piece = await source()
-        staging = await self._directory(STAGING.rstrip("/").encode(), create=True)
-        assert staging is not None
-        staged, fd, offset = Loc(parent=staging, name=top.seams.new_gfid().hex().encode()), Fd(flags=os.O_WRONLY), 0
+        staged, fd, offset = await self._staging_place(), Fd(flags=os.O_WRONLY), 0
         made = await top.create(making(top, call), staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, 0, fd)
         staged.gfid = fd.gfid = made.iatt.gfid
         try:

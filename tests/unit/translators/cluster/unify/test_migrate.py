@@ -107,6 +107,27 @@ async def test_a_long_file_with_holes_is_copied_whole_and_keeps_them() -> None:
         assert bench.disks.children[1].pages < 600
 
 
+async def test_later_pass_copies_new_data_and_new_holes_without_filling_holes() -> None:
+    size, punched, written = 1 << 40, 5 << 30, 7 << 30
+    async with unified(2) as bench:
+        fd = await bench.create("f")
+        await bench.top.writev(bench.call, fd, b"old", punched)
+        await bench.top.ftruncate(bench.call, fd, size)
+        copy = await Copy.begin(bench.top.members, fd.gfid, *bench.gates)
+        await copy.catch_up(size)
+        await bench.top.discard(bench.call, fd, punched, PAGE)
+        await bench.top.writev(bench.call, fd, b"new", written)
+        await copy.catch_up(size)
+
+        found = [bytes((await copy.target.readv(copy.call, copy.made, 3, at)).data) for at in (punched, written)]
+        assert (found, copy.is_whole, bench.disks.children[1].pages) == ([bytes(3), b"new"], True, 2)
+
+        await bench.top.ftruncate(bench.call, fd, size - 1)
+        await copy.catch_up(size)
+        assert not copy.is_whole
+        copy.close()
+
+
 async def test_a_file_that_a_program_has_locked_stays_until_it_is_unlocked() -> None:
     async with unified(2) as bench:
         fd = await bench.create("f")
