@@ -23,6 +23,8 @@ class Lag:
     """The size of the files that are waiting."""
     objects: int = 0
     """The number of files, directories and deletions that are waiting."""
+    history_bytes: int = 0
+    """The size of the replaced and deleted files that the copy still has."""
 
 
 @frozen

@@ -174,8 +174,9 @@ class Site:
             yield volume
 
     async def files(self):
-        """Like `objects`, without the owner record and the index."""
-        return {key: data for key, data in (await self.objects()).items() if not key.startswith(".volgraph/meta/")}
+        """Like `objects`, without the owner record, the index and the old versions of unencrypted files."""
+        omitted = (".volgraph/meta/", ".volgraph/old/")
+        return {key: data for key, data in (await self.objects()).items() if not key.startswith(omitted)}
 
     async def restored(self, **options):
         """Restore into a new volume, which does not take the target over. Return its tree and the report."""

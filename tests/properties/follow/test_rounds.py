@@ -116,7 +116,7 @@ async def cut_round(site, is_first, cut_at, with_effect):
 def test_a_round_may_end_at_any_request(kind, encrypted, is_first, with_effect, key_file, monkeypatch):
     monkeypatch.setattr(store, "SEGMENTS_BEFORE_SNAPSHOT", 2)
     monkeypatch.setattr(store, "SEGMENT_BYTES", 1500)
-    options = {"key_file": key_file if encrypted else None}
+    options = {"key_file": key_file if encrypted else None, "keep": 0}
 
     last = next(at for at in count(1) if not run(cut_round, Site(kind, **options), is_first, at, with_effect))
 
@@ -176,4 +176,4 @@ async def play(site, plan):
 @settings(max_examples=settings().max_examples // 3)
 @given(st.sampled_from(["bucket", "volume"]), st.booleans(), st.lists(steps, min_size=10, max_size=40))
 def test_random_changes_crashes_and_rounds(key_file, kind, encrypted, plan):
-    run(play, Site(kind, key_file=key_file if encrypted else None), plan)
+    run(play, Site(kind, key_file=key_file if encrypted else None, keep=0), plan)

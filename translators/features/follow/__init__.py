@@ -5,6 +5,9 @@ follower  when rounds run, and what `status`, `heal` and `restore` get
 changes   the hook that records which objects the callers change
 scanner   keeps a picture of the volume's tree up to date
 sender    rounds: sends what differs between that tree and the index
+reader    reads one version of a file that may be changing
+objects   writes, reuses and deletes the target's objects, and saves those that the history needs
+history   the rows of earlier times; expiry and thinning
 restore   rebuilds files from the target
 store     the format on the target: owner record, index segments, object keys
 state     the volume's id and the summary of the last round, on the volume's root

@@ -4,10 +4,13 @@
 |---|---|
 | `tree` | the volume, as last scanned |
 | `rows` | the index: what the target has, or is about to be told |
-| `objects` | the listing of the target |
+| `objects` | the listing of the target, with the hash and size of the contents where they are known |
 | `todo` | the paths at which `tree` and `rows` may differ |
 | `unsaved` | the paths whose row is not in an index segment yet |
 | `garbage` | the objects that may have become unused |
+| `retained` | the unused objects that the history needs |
+| `notes` | the history records that are not in an index segment yet |
+| `versions`, `states`, `strays` | see `history` |
 
 Paths are bytes without a leading slash, and the root is empty. No statement visits more than a page of rows, because it
 runs on the event loop. The iterators tolerate changes to their table.
@@ -44,13 +47,27 @@ CREATE INDEX tree_listing ON tree (listing) WHERE listing > 0;
 CREATE TABLE rows (path PRIMARY KEY, gfid, key, fields) WITHOUT ROWID;
 CREATE INDEX rows_gfid ON rows (gfid);
 CREATE INDEX rows_key ON rows (key);
-CREATE TABLE objects (key PRIMARY KEY, etag) WITHOUT ROWID;
-CREATE TABLE todo (path PRIMARY KEY, lane, size, since, stamp, forced, attempts, retry_at, reason) WITHOUT ROWID;
+CREATE TABLE objects (key PRIMARY KEY, etag, sha256, size) WITHOUT ROWID;
+CREATE INDEX objects_sha256 ON objects (sha256) WHERE sha256 IS NOT NULL;
+CREATE TABLE todo (path PRIMARY KEY, lane, size, since, stamp, forced, attempts, retry_at, reason, cause) WITHOUT ROWID;
 CREATE INDEX todo_lane ON todo (lane);
 CREATE INDEX todo_since ON todo (since);
 CREATE INDEX todo_skipped ON todo (path) WHERE reason != '';
+CREATE INDEX todo_cause ON todo (cause) WHERE cause != '';
 CREATE TABLE unsaved (path PRIMARY KEY) WITHOUT ROWID;
 CREATE TABLE garbage (key PRIMARY KEY, stamp, is_ours) WITHOUT ROWID;
+CREATE TABLE retained (key PRIMARY KEY, size) WITHOUT ROWID;
+CREATE TABLE notes (record);
+CREATE TABLE versions (path, since, until, gfid, key, sha256, size, fields);
+CREATE UNIQUE INDEX versions_path ON versions (path, since);
+CREATE INDEX versions_since ON versions (since);
+CREATE INDEX versions_until ON versions (until, path);
+CREATE INDEX versions_key ON versions (key, until);
+CREATE INDEX versions_sha256 ON versions (sha256, until);
+CREATE INDEX versions_size ON versions (size, gfid);
+CREATE INDEX versions_gaps ON versions (since, path) WHERE fields IS NULL;
+CREATE TABLE states (time PRIMARY KEY, pending) WITHOUT ROWID;
+CREATE TABLE strays (key PRIMARY KEY, since) WITHOUT ROWID;
 BEGIN;
 """
 
@@ -96,10 +113,18 @@ class Row(NamedTuple):
     sha256: str = ""
     key: str = ""
     etag: str = ""
+    ctime: int = 0
+    suspect: int = 0
 
     @property
     def is_dir(self) -> bool:
         return stat.S_ISDIR(self.mode)
+
+    def is_same_version(self, other: Row) -> bool:
+        """Return whether two rows restore alike."""
+        return self == other._replace(
+            seen=self.seen, key=self.key, etag=self.etag, ctime=self.ctime, suspect=self.suspect
+        )
 
     def resembles(self, entry: Entry) -> bool:
         """Return whether a listing shows no difference. Each replica has slightly different times."""
@@ -108,7 +133,12 @@ class Row(NamedTuple):
 
     def is_current(self, entry: Entry) -> bool:
         """Return whether the object is known to be unchanged: its last change lies well before the row was made."""
-        return self.resembles(entry) and entry.ctime < self.seen - SETTLE_NS
+        return self.resembles(entry) and entry.ctime < self.seen - SETTLE_NS and not self.suspect
+
+    def has_times_of(self, later: Row) -> bool:
+        """Return whether the size, the mtime and the ctime of a later row of a file all deny that it was written."""
+        is_untouched = later.ctime > 0 and (later.ctime == self.ctime or later.ctime < self.seen - SETTLE_NS)
+        return is_untouched and (self.gfid, self.size, self.mtime) == (later.gfid, later.size, later.mtime)
 
 
 class Listing(IntEnum):
@@ -141,15 +171,17 @@ class Todo(NamedTuple):
     retry_at: float = 0.0
     reason: str = ""
     """Why the last attempt was given up."""
+    cause: str = ""
+    """The problem code of that reason, if only the operator can remove it."""
 
 
 class Catalog:
     def __init__(self) -> None:
         self._db = sqlite3.connect("", isolation_level=None, check_same_thread=False)
         self._db.executescript(SCHEMA)
-        self._run = self._db.execute
+        self.run = self._db.execute
         self.stamp = 0
-        self.row_count = self.todo_count = self.todo_bytes = 0
+        self.row_count = self.todo_count = self.todo_bytes = self.retained_bytes = 0
 
     def close(self) -> None:
         self._db.close()
@@ -158,15 +190,15 @@ class Catalog:
         self.stamp += 1
         return self.stamp
 
-    def _one(self, sql: str, *values: object) -> Any:
-        return self._run(sql, values).fetchone()
+    def one(self, sql: str, *values: object) -> Any:
+        return self.run(sql, values).fetchone()
 
     def _pages(self, select: str, where: str = "1", *values: object, start: bytes | str = b"") -> Iterator[Any]:
         """Yield rows in the order of their first column, which is the primary key, beginning at `start`."""
         compare = ">="
         while True:
             sql = f"{select} WHERE {where} AND {'key' if isinstance(start, str) else 'path'} {compare} ? ORDER BY 1"
-            page = self._run(f"{sql} LIMIT {PAGE_ROWS}", (*values, start)).fetchall()
+            page = self.run(f"{sql} LIMIT {PAGE_ROWS}", (*values, start)).fetchall()
             yield from page
             if len(page) < PAGE_ROWS:
                 return
@@ -177,7 +209,7 @@ class Catalog:
     _ENTRIES = "SELECT path, gfid, mode, size, mtime, ctime FROM tree"
 
     def entry(self, path: bytes) -> Entry | None:
-        found = self._one(f"{self._ENTRIES} WHERE path = ?", path)
+        found = self.one(f"{self._ENTRIES} WHERE path = ?", path)
         return found and Entry(*found)
 
     def entries(self) -> Iterator[Entry]:
@@ -185,10 +217,10 @@ class Catalog:
 
     def entries_reversed(self) -> Iterator[Entry]:
         """Yield all entries, each directory after its entries."""
-        page = self._run(f"{self._ENTRIES} ORDER BY 1 DESC LIMIT 1").fetchall()
+        page = self.run(f"{self._ENTRIES} ORDER BY 1 DESC LIMIT 1").fetchall()
         while page:
             yield from map(Entry._make, page)
-            page = self._run(
+            page = self.run(
                 f"{self._ENTRIES} WHERE path < ? ORDER BY 1 DESC LIMIT {PAGE_ROWS}", page[-1][:1]
             ).fetchall()
 
@@ -205,29 +237,29 @@ class Catalog:
     def set_entry(self, entry: Entry, listing: Listing | None = Listing.DONE) -> None:
         """Add or replace an entry. With None, a directory keeps its listing state."""
         if listing is None:
-            (listing,) = self._one("SELECT listing FROM tree WHERE path = ?", entry.path)
+            (listing,) = self.one("SELECT listing FROM tree WHERE path = ?", entry.path)
         values = (*entry, parent_of(entry.path) if entry.path else None, int(listing), self.next_stamp())
-        self._run("REPLACE INTO tree VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
+        self.run("REPLACE INTO tree VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
 
     def drop_entry(self, path: bytes) -> None:
-        self._run("DELETE FROM tree WHERE path = ?", (path,))
+        self.run("DELETE FROM tree WHERE path = ?", (path,))
 
     def set_listing(self, path: bytes, listing: Listing) -> None:
-        self._run("UPDATE tree SET listing = ? WHERE path = ?", (int(listing), path))
+        self.run("UPDATE tree SET listing = ? WHERE path = ?", (int(listing), path))
 
     def end_listing(self, path: bytes) -> None:
         """Note that a directory has been listed, unless one of its entries has failed."""
-        self._run(f"UPDATE tree SET listing = {Listing.DONE} WHERE path = ? AND listing = {Listing.DUE}", (path,))
+        self.run(f"UPDATE tree SET listing = {Listing.DONE} WHERE path = ? AND listing = {Listing.DUE}", (path,))
 
     def next_directory(self, listing: Listing) -> Entry | None:
-        found = self._one(f"{self._ENTRIES} WHERE listing > 0 AND listing = ? LIMIT 1", int(listing))
+        found = self.one(f"{self._ENTRIES} WHERE listing > 0 AND listing = ? LIMIT 1", int(listing))
         return found and Entry(*found)
 
     # --- rows and objects ---------------------------------------------------------------------------------------------
 
     def row(self, path: bytes) -> Row | None:
-        found = self._one("SELECT fields FROM rows WHERE path = ?", path)
-        return found and _row(found[0])
+        found = self.one("SELECT fields FROM rows WHERE path = ?", path)
+        return found and parse_row(found[0])
 
     def rows(self, top: bytes = b"") -> Iterator[tuple[bytes, Row]]:
         """Yield the rows at and below a path, each directory before its entries."""
@@ -235,22 +267,25 @@ class Catalog:
             yield top, row
         bounds = ("path < ?", top + b"0") if top else ()
         for path, fields in self._pages("SELECT path, fields FROM rows", *bounds, start=top and top + b"/"):
-            yield path, _row(fields)
+            yield path, parse_row(fields)
 
     def rows_of(self, gfid: str) -> Iterator[tuple[bytes, Row]]:
-        return ((path, _row(fields)) for path, fields in self._pages("SELECT path, fields FROM rows", "gfid = ?", gfid))
+        return (
+            (path, parse_row(fields)) for path, fields in self._pages("SELECT path, fields FROM rows", "gfid = ?", gfid)
+        )
 
     def set_row(self, path: bytes, row: Row | None) -> None:
-        self.row_count -= self._run("DELETE FROM rows WHERE path = ?", (path,)).rowcount
+        self.row_count -= self.run("DELETE FROM rows WHERE path = ?", (path,)).rowcount
         if row is not None:
-            self._run("INSERT INTO rows VALUES (?, ?, ?, ?)", (path, row.gfid, row.key, json.dumps(row)))
+            self.run("INSERT INTO rows VALUES (?, ?, ?, ?)", (path, row.gfid, row.key, json.dumps(row)))
             self.row_count += 1
+            self._release(row.key)
 
     def is_used(self, key: str) -> bool:
-        return self._one("SELECT 1 FROM rows WHERE key = ? LIMIT 1", key) is not None
+        return self.one("SELECT 1 FROM rows WHERE key = ? LIMIT 1", key) is not None
 
     def etag(self, key: str) -> str | None:
-        found = self._one("SELECT etag FROM objects WHERE key = ?", key)
+        found = self.one("SELECT etag FROM objects WHERE key = ?", key)
         return None if found is None else str(found[0])
 
     def is_intact(self, row: Row) -> bool:
@@ -260,7 +295,7 @@ class Catalog:
     def is_obstructed(self, key: str) -> bool:
         """Return whether another object is at an ancestor of a key, or below it. A file system cannot have both."""
         above = [key[:at] for at, char in enumerate(key) if char == "/"]
-        below = self._one("SELECT 1 FROM objects WHERE key >= ? AND key < ? LIMIT 1", key + "/", key + "0")
+        below = self.one("SELECT 1 FROM objects WHERE key >= ? AND key < ? LIMIT 1", key + "/", key + "0")
         return below is not None or any(self.etag(each) is not None for each in above)
 
     def keys(self) -> Iterator[str]:
@@ -268,39 +303,93 @@ class Catalog:
 
     def set_object(self, key: str, etag: str | None) -> None:
         if etag is None:
-            self._run("DELETE FROM objects WHERE key = ?", (key,))
+            self.run("DELETE FROM objects WHERE key = ?", (key,))
         else:
-            self._run("REPLACE INTO objects VALUES (?, ?)", (key, etag))
+            self.run("REPLACE INTO objects VALUES (?, ?, NULL, 0)", (key, etag))
+
+    def identify(self, key: str, etag: str, sha256: str, size: int) -> None:
+        """Record the contents of an object, if it still has this etag."""
+        self.run("UPDATE objects SET sha256 = ?, size = ? WHERE key = ? AND etag = ?", (sha256, size, key, etag))
+
+    def sha256(self, key: str) -> str | None:
+        """Return the hash of an object's contents: None if they are unknown, and "" if they match no version."""
+        sha256: str | None = (self.one("SELECT sha256 FROM objects WHERE key = ?", key) or [None])[0]
+        return sha256
+
+    def size(self, key: str) -> int:
+        """Return the size of an object's contents, or 0 if they are unknown."""
+        return int((self.one("SELECT size FROM objects WHERE key = ?", key) or [0])[0])
+
+    def key_with(self, sha256: str) -> str | None:
+        key: str | None = (self.one("SELECT key FROM objects WHERE sha256 = ?", sha256) or [None])[0]
+        return key
+
+    def object_count(self) -> int:
+        return int(self.one("SELECT count(*) FROM objects")[0])
 
     def forget_target(self) -> Iterator[None]:
         """Empty the tables that describe the target, one page for each step of the iterator."""
-        for table, column in (("rows", "path"), ("unsaved", "path"), ("objects", "key"), ("garbage", "key")):
-            while self._run(f"DELETE FROM {table} WHERE {column} IN (SELECT {column} FROM {table} LIMIT 500)").rowcount:
-                yield
+        yield from self.forget_rows()
+        yield from self._empty(unsaved="path", objects="key", garbage="key", retained="key", notes="rowid")
+        yield from self._empty(versions="rowid", states="time", strays="key")
+        self.retained_bytes = 0
+
+    def forget_rows(self) -> Iterator[None]:
+        yield from self._empty(rows="path")
         self.row_count = 0
+
+    def _empty(self, **primary_keys: str) -> Iterator[None]:
+        for table, column in primary_keys.items():
+            while self.run(f"DELETE FROM {table} WHERE {column} IN (SELECT {column} FROM {table} LIMIT 500)").rowcount:
+                yield
 
     # --- unsaved and garbage ------------------------------------------------------------------------------------------
 
     def set_unsaved(self, path: bytes, is_unsaved: bool = True) -> None:
-        self._run("REPLACE INTO unsaved VALUES (?)" if is_unsaved else "DELETE FROM unsaved WHERE path = ?", (path,))
+        self.run("REPLACE INTO unsaved VALUES (?)" if is_unsaved else "DELETE FROM unsaved WHERE path = ?", (path,))
 
     def unsaved(self) -> Iterator[bytes]:
         return (path for (path,) in self._pages("SELECT path FROM unsaved"))
 
+    def is_unsaved(self, path: bytes) -> bool:
+        return self.one("SELECT 1 FROM unsaved WHERE path = ?", path) is not None
+
+    def add_note(self, record: bytes) -> None:
+        self.run("INSERT INTO notes VALUES (?)", (record,))
+
+    def take_notes(self) -> Iterator[bytes]:
+        while found := self.one("SELECT rowid, record FROM notes ORDER BY 1 LIMIT 1"):
+            self.run("DELETE FROM notes WHERE rowid = ?", found[:1])
+            yield found[1]
+
     def add_garbage(self, key: str, is_ours: bool = True) -> None:
-        self._run("REPLACE INTO garbage VALUES (?, ?, ?)", (key, self.next_stamp(), is_ours))
+        self._release(key)
+        self.run("REPLACE INTO garbage VALUES (?, ?, ?)", (key, self.next_stamp(), is_ours))
 
     def garbage(self) -> Iterator[tuple[str, int, bool]]:
         """Yield each key, the stamp of its `add_garbage`, and whether a follower is known to have written it."""
         return self._pages("SELECT * FROM garbage", start="")
 
     def drop_garbage(self, key: str) -> None:
-        self._run("DELETE FROM garbage WHERE key = ?", (key,))
+        self.run("DELETE FROM garbage WHERE key = ?", (key,))
+
+    def retain(self, key: str, size: int) -> None:
+        """Take an object out of the garbage, and count it as history."""
+        self.drop_garbage(key)
+        self.retained_bytes += size * self.run("INSERT OR IGNORE INTO retained VALUES (?, ?)", (key, size)).rowcount
+
+    def retained(self) -> Iterator[str]:
+        return (key for (key,) in self._pages("SELECT key FROM retained", start=""))
+
+    def _release(self, key: str) -> None:
+        if found := self.one("SELECT size FROM retained WHERE key = ?", key):
+            self.run("DELETE FROM retained WHERE key = ?", (key,))
+            self.retained_bytes -= found[0]
 
     # --- todo ---------------------------------------------------------------------------------------------------------
 
     def todo(self, path: bytes) -> Todo | None:
-        found = self._one("SELECT * FROM todo WHERE path = ?", path)
+        found = self.one("SELECT * FROM todo WHERE path = ?", path)
         return found and Todo(*found)
 
     def todos(self, lane: Lane) -> Iterator[Todo]:
@@ -309,8 +398,11 @@ class Catalog:
     def skipped(self) -> Iterator[Todo]:
         return map(Todo._make, self._pages("SELECT * FROM todo INDEXED BY todo_skipped", "reason != ''"))
 
+    def skipped_for(self, cause: str) -> Iterator[Todo]:
+        return map(Todo._make, self._pages("SELECT * FROM todo", "cause != '' AND cause = ?", cause))
+
     def oldest_todo(self) -> int | None:
-        since: int | None = self._one("SELECT min(since) FROM todo")[0]
+        since: int | None = self.one("SELECT min(since) FROM todo")[0]
         return since
 
     def mark(self, path: bytes, entry: Entry | None, since: int, forced: bool = False) -> None:
@@ -321,18 +413,18 @@ class Catalog:
         if (old := self.todo(path)) is not None:
             new = new._replace(since=min(since, old.since), forced=forced or old.forced)
             if entry is not None:
-                new = new._replace(attempts=old.attempts, retry_at=old.retry_at, reason=old.reason)
+                new = new._replace(attempts=old.attempts, retry_at=old.retry_at, reason=old.reason, cause=old.cause)
         self.set_todo(path, new)
 
     def set_todo(self, path: bytes, todo: Todo | None) -> None:
-        if (old := self._one("SELECT size FROM todo WHERE path = ?", path)) is not None:
-            self._run("DELETE FROM todo WHERE path = ?", (path,))
+        if (old := self.one("SELECT size FROM todo WHERE path = ?", path)) is not None:
+            self.run("DELETE FROM todo WHERE path = ?", (path,))
             self.todo_count, self.todo_bytes = self.todo_count - 1, self.todo_bytes - old[0]
         if todo is not None:
-            self._run("INSERT INTO todo VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", todo)
+            self.run("INSERT INTO todo VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", todo)
             self.todo_count, self.todo_bytes = self.todo_count + 1, self.todo_bytes + todo.size
 
 
-def _row(fields: str) -> Row:
+def parse_row(fields: str) -> Row:
     row = Row(*json.loads(fields))
     return row._replace(xattrs=tuple((name, value) for name, value in row.xattrs))

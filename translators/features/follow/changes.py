@@ -27,6 +27,9 @@ class Watch:
 
     gfid: Gfid
     changed: bool = False
+    size: int = 0
+    rewritten: bool = False
+    """Whether a write has ended below `size`. An append does not, even if it repeats the last page."""
 
 
 class Changes:
@@ -80,6 +83,9 @@ class Changes:
         in_flight = (each for args in self._in_flight.values() for each in _named_by(args))
         return not watch.changed and (watch.gfid, b"") not in in_flight
 
+    def is_rewritten(self, watch: Watch) -> bool:
+        return watch.rewritten or any(_rewrites(args, watch) for args in self._in_flight.values())
+
     # --- the hook -----------------------------------------------------------------------------------------------------
 
     def hook(self, fops: FopTable) -> FopTable:
@@ -97,13 +103,13 @@ class Changes:
             try:
                 reply = fop(*args, **keywords)
             except OSError:
-                self.record(_named_by(given))
+                self._ended(given)
                 raise
             if isinstance(reply, ReadyReply):
-                self.record(_named_by(given))
+                self._ended(given)
             elif isinstance(reply, ReplyFuture):
                 self._in_flight[token := object()] = given
-                reply.when_settled(lambda: self.record(_named_by(self._in_flight.pop(token))))
+                reply.when_settled(lambda: self._ended(self._in_flight.pop(token)))
             else:
                 return self._awaiting(reply, given)
             return reply
@@ -115,7 +121,19 @@ class Changes:
         try:
             return await reply
         finally:
-            self.record(_named_by(self._in_flight.pop(token)))
+            self._ended(self._in_flight.pop(token))
+
+    def _ended(self, args: tuple[Any, ...]) -> None:
+        self.record(changed := _named_by(args))
+        for watch in self._watches.get(changed[0][0], ()) if self._watches and changed else ():
+            watch.rewritten |= _rewrites(args, watch)
+
+
+def _rewrites(args: tuple[Any, ...], watch: Watch) -> bool:
+    match args:
+        case (_, Fd() as fd, bytes() | bytearray() | memoryview() as data, int(offset), *_):  # writev
+            return fd.gfid == watch.gfid and not fd.flags & os.O_APPEND and offset + len(data) < watch.size
+    return False
 
 
 def _named_by(args: tuple[Any, ...]) -> list[Changed]:

@@ -74,7 +74,7 @@ class Follow(Translator, Placed):
     paths, unless they are encrypted. Reads never go to the target; only `volgraph restore` copies files back.
 
     Each file on the target is a version that really existed. There is no ordering between files, and a changed file is
-    sent whole. Deletions follow within seconds, unless a node below is offline or stale, so the copy is not a backup.
+    sent whole. Replaced and deleted files stay on the target for `keep`, and `restore --as-of` brings them back.
 
     Any process that keeps the volume open sends changes, such as `volgraph keep`, `mount` and `serve`. `volgraph heal`
     sends them once, and `volgraph status` shows the lag.
@@ -105,6 +105,11 @@ class Follow(Translator, Placed):
     )
     passphrase_file: str | None = option(kinds.path, default=None, help="like `key-file`, with a passphrase")
     delay: float = option(kinds.duration(0), default=5.0, help="the time from a change to the round that sends it")
+    keep: float = option(
+        kinds.duration(0),
+        default=7 * 86400.0,
+        help="how long replaced and deleted files stay on the target; 0: not at all",
+    )
     max_lag: float = option(kinds.duration(0), default=3600.0, help="the lag beyond which the volume is degraded")
     scan_interval: float = option(
         kinds.duration(1), default=3600.0, help="the interval between full scans, which find changes made out of band"
@@ -192,6 +197,7 @@ class Follow(Translator, Placed):
             read_secret=partial(read_secret, self.key_file, self.passphrase_file) if is_encrypted else None,
             exclude=self.exclude,
             delay=self.delay,
+            keep=self.keep,
             max_lag=self.max_lag,
             scan_interval=self.scan_interval,
             rate=self.rate or math.inf,

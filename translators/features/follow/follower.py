@@ -9,6 +9,7 @@ import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from itertools import islice
+from typing import NamedTuple
 
 import anyio
 import attrs
@@ -34,19 +35,22 @@ from volgraph.graph.status import SPEC, Impact, Problem, Remedy, cause_of, one_l
 from volgraph.graph.status.text import duration, lag_text
 from volgraph.translators.common.encryption import Secret
 
-from .catalog import Catalog, Lane
+from .catalog import TIME_MAX, Catalog, Lane
 from .changes import Changes
 from .helpers import paced, reason_of
+from .objects import NO_SPACE
 from .restore import Restore
-from .sender import Sender, retry_seconds
+from .sender import RETRY_SECONDS_MAX, Sender, retry_seconds
 from .state import SUMMARY_PREFIX, Summary
-from .store import EMPTIED, NOT_OWNER, RESTORE, Store, text_of
+from .store import EMPTIED, MAY_BE_DAMAGED, NOT_OWNER, RESTORE, TARGET_FULL, Store, text_of
 from .target import Target
 
 log = logging.getLogger("volgraph")
 
 POLL_SECONDS = 30.0
 """The pause between rounds while something is left that no change will wake the follower for."""
+RELIST_SECONDS = 86400.0
+"""The longest interval between two checks of the target's listing."""
 MEASURE_SECONDS = 3.0
 """The time that `status` may spend on a scan. If that is not enough, the lag is a lower bound."""
 LISTED_MAX = 10_000
@@ -72,6 +76,15 @@ class Settings:
     max_lag: float
     scan_interval: float
     rate: float
+    keep: float
+
+
+class _Obstacle(NamedTuple):
+    """Why a change is left although the target replies. The fields are those of the note in a `Summary`."""
+
+    text: str = ""
+    cause: str = ""
+    path: str = ""
 
 
 @attrs.define(eq=False)
@@ -100,7 +113,7 @@ class Follower(Following, Diagnosable):
         """Held during a scan, a round or a restore."""
         self._background = anyio.CancelScope()
         self._heals: list[_Heal] = []
-        self._scanned_at = self._clock.monotonic()
+        self._scanned_at = self._listed_at = self._clock.monotonic()
         self._begin()
 
     def _begin(self) -> None:
@@ -110,7 +123,8 @@ class Follower(Following, Diagnosable):
         self._sender.on_sent = self._report_sent
 
     def _store(self, catalog: Catalog) -> Store:
-        return Store(self._target, self._settings.location, catalog, self._node.seams, self._settings.read_secret)
+        settings, keep_ns = self._settings, int(min(self._settings.keep * 1e9, TIME_MAX))
+        return Store(self._target, settings.location, catalog, self._node.seams, settings.read_secret, keep_ns)
 
     def close(self) -> None:
         self._target.close()
@@ -136,8 +150,15 @@ class Follower(Following, Diagnosable):
             failures = failures + 1 if self._summary and self._summary.error and has_run else 0
             if not failures and self._changes.since is None:
                 is_done = has_run and not self._catalog.todo_count and not self._sender.doubt
-                until_scan = self._scanned_at + self._settings.scan_interval - self._clock.monotonic()
-                await self._clock.within(max(until_scan, 0) if is_done else POLL_SECONDS, self._changes.news)
+                await self._clock.within(self._idle_seconds() if is_done else POLL_SECONDS, self._changes.news)
+
+    def _idle_seconds(self) -> float:
+        """Return the time until a round is due without a change."""
+        now = self._clock.monotonic()
+        due = [self._scanned_at + self._settings.scan_interval, self._listed_at + RELIST_SECONDS, self._sender.prune_at]
+        if self._sender.scanner.failure:
+            due.append(now + RETRY_SECONDS_MAX)
+        return max(min(due) - now, 0)
 
     async def _round(self, request: HealRequest | None = None) -> bool:
         """Run one round and record its outcome. Return False if another client of the volume is running one."""
@@ -148,7 +169,9 @@ class Follower(Following, Diagnosable):
                     await self._send(summary, request)
                 return is_ours
         except OSError as error:
-            await self._failed(reason_of(error), cause_of(error), remedies_of(error))
+            await self._failed(
+                reason_of(error), TARGET_FULL if error.errno in NO_SPACE else cause_of(error), remedies_of(error)
+            )
         except sqlite3.Error as error:
             self._catalog.close()
             self._begin()
@@ -196,15 +219,18 @@ class Follower(Following, Diagnosable):
             sender.is_loaded = False
         began = self._clock.time_ns()
         await self._clock.sleep(STEP_NS / 1e9)  # any change that the scan misses then has a ctime after `began`
-        await sender.round(verify=request is not None and request.verify, retry=request is not None)
-        if sender.scanner.failure:
-            raise OSError(errno.EIO, sender.scanner.failure)
+        relist = is_full or now >= self._listed_at + RELIST_SECONDS
+        await sender.round(verify=request is not None and request.verify, retry=request is not None, relist=relist)
+        if relist:
+            self._listed_at = now
         async for todo in paced(catalog.skipped() if before.since and not self._has_finished_a_round else ()):
             catalog.set_todo(todo.path, todo._replace(since=min(todo.since, before.since)))
         if before.error:
             log.warning("%s: %s is reachable again", self._node.name, self._settings.location)
-        left = (catalog.todo_count, catalog.todo_bytes, catalog.oldest_todo() or 0, next(self._obstacles(), ""))
-        self._summary = Summary(began, *left, scope=self._scope)
+        unscanned_since = (before.since or began) if sender.scanner.failure else 0
+        left = (catalog.todo_count, catalog.todo_bytes, unscanned_since or catalog.oldest_todo() or 0)
+        history_bytes = before.history_bytes if sender.doubt else catalog.retained_bytes  # in doubt it is not counted
+        self._summary = Summary(began, *left, *next(self._obstacles(), _Obstacle()), history_bytes, scope=self._scope)
         self._remedies, self._has_finished_a_round = (), True
         # An idle round writes nothing. The write would wake the followers of other clients, and theirs this one.
         if is_full or sender.done or self._stored != attrs.evolve(self._summary, began=(self._stored or before).began):
@@ -235,11 +261,12 @@ class Follower(Following, Diagnosable):
                 async with self._turn:
                     await self._load_summary()
                     await self._sender.survey()
-        return [problem for problem in self._failure() if problem.impact is not Impact.NOTICE]
+        return [problem for problem in (*self._failure(), *self._held_back()) if problem.impact is not Impact.NOTICE]
 
     def lag(self) -> Lag:
         catalog, summary, scanner = self._catalog, self._summary or Summary(), self._sender.scanner
-        left = Summary() if self._has_finished_a_round else summary  # the catalog has what this process has left
+        is_in_catalog = self._has_finished_a_round and not scanner.failure
+        left = Summary() if is_in_catalog else summary
         objects = max(catalog.todo_count, left.objects, len(self._changes.recorded))
         times = (catalog.oldest_todo(), self._changes.since, left.since, summary.failed_at)
         now = self._clock.time_ns()
@@ -250,6 +277,7 @@ class Follower(Following, Diagnosable):
             seconds=max(now - min(filter(None, times), default=now), 0) / 1e9,
             bytes=max(catalog.todo_bytes, left.bytes),
             objects=objects,
+            history_bytes=summary.history_bytes,
         )
 
     def diagnose(self) -> Sequence[Problem]:
@@ -258,16 +286,35 @@ class Follower(Following, Diagnosable):
         if lag.seconds > self._settings.max_lag:
             message = f"{name} is {lag_text(lag)}, more than its max-lag of {duration(self._settings.max_lag)}"
             problems.append(Problem("lagging", name, message, () if summary.error else (SEND,)))
-        for obstacle in self._obstacles() if self._sender.is_loaded else filter(None, [summary.note]):
-            problems.append(Problem("held-back", name, f"{name} {obstacle}", impact=Impact.NOTICE))
-        return problems
+        return [*problems, *self._held_back()]
+
+    def _held_back(self) -> Iterator[Problem]:
+        name, summary = self._node.name, self._summary or Summary()
+        saved = [_Obstacle(summary.note, summary.note_cause, summary.note_path)] if summary.note else []
+        for text, cause, path in self._obstacles() if self._sender.is_loaded else saved:
+            impact = Impact.DEGRADED if cause else Impact.NOTICE
+            yield Problem(cause or "held-back", name, f"{name} {text}", self._remedies_for(cause, path), impact)
+
+    def _remedies_for(self, cause: str, path: str = "") -> tuple[Remedy, ...]:
+        name, heal = self._node.name, ("volgraph", "heal", SPEC)
+        if cause == TARGET_FULL:
+            free = f"to give up the oldest history instead, lower option keep of {name} (0 frees all of it), reload"
+            if not self._settings.keep:
+                free = "to free space instead, remove or exclude files"
+            return Remedy(f"add space to {self._settings.location}"), Remedy(f"{free}; then", heal)
+        if cause == MAY_BE_DAMAGED:
+            restore = ("volgraph", "restore", "--from", name, "--to", "/restored", f"{SPEC}:{path or '/PATH'}")
+            touch = Remedy("if the file is right, as after a write through mmap, touch it to have it sent")
+            return Remedy("to compare it with the off-site copy", restore), touch
+        if cause == EMPTIED:
+            accept = Remedy("otherwise, to fill it again", ("volgraph", "heal", "--accept", name, SPEC))
+            return Remedy("if its disk is not mounted, mount it"), accept
+        return (RESTORE,) if cause == NOT_OWNER else ()
 
     def _failure(self) -> Iterator[Problem]:
         """Yield the failure of the last round. One that time may cure is only a notice, until the lag is too long."""
         if (summary := self._summary) is not None and summary.error:
-            accept = Remedy("otherwise, to fill it again", ("volgraph", "heal", "--accept", self._node.name, SPEC))
-            by_cause = {NOT_OWNER: [RESTORE], EMPTIED: [Remedy("if its disk is not mounted, mount it"), accept]}
-            remedies = self._remedies or by_cause.get(summary.cause, [RETRY])
+            remedies = self._remedies or self._remedies_for(summary.cause) or [RETRY]
             code, impact = summary.cause or "not-sent", Impact.DEGRADED if summary.cause else Impact.NOTICE
             yield Problem(code, self._node.name, self._failure_text(summary.error), tuple(remedies), impact)
 
@@ -275,12 +322,18 @@ class Follower(Following, Diagnosable):
         location = self._settings.location
         return f"{self._node.name} cannot send{'' if location in error else f' to {location}'}: {error}"
 
-    def _obstacles(self) -> Iterator[str]:
-        """Yield why changes are left although the target works."""
-        for todo in islice(self._catalog.skipped(), NAMED_MAX):
-            yield f"has not sent /{text_of(todo.path)}: {todo.reason}"
-        if self._sender.doubt and next(self._catalog.todos(Lane.REMOVED), None):
-            yield f"holds deletions back: {self._sender.doubt}"
+    def _obstacles(self) -> Iterator[_Obstacle]:
+        """Yield a few obstacles of each kind. Those that need the operator come first."""
+        catalog, sender = self._catalog, self._sender
+        todos = [*islice(catalog.skipped_for(TARGET_FULL), 1), *islice(catalog.skipped_for(MAY_BE_DAMAGED), NAMED_MAX)]
+        todos += [todo for todo in islice(catalog.skipped(), NAMED_MAX) if not todo.cause]
+        for todo in todos:
+            path = "/" + text_of(todo.path)
+            yield _Obstacle(f"has not sent {path}: {todo.reason}", todo.cause, path if todo.cause else "")
+        if sender.scanner.failure:
+            yield _Obstacle(sender.scanner.failure)
+        if sender.doubt and next(catalog.todos(Lane.REMOVED), None):
+            yield _Obstacle(f"holds deletions back: {sender.doubt}")
 
     # --- heal ---------------------------------------------------------------------------------------------------------
 
@@ -302,8 +355,8 @@ class Follower(Following, Diagnosable):
         if report.unlisted:
             report.healed.append(self._item(b"", f"and {report.unlisted:,} more"))
             report.unlisted = 0
-        if summary.error:
-            report.failed.append(self._item(b"", summary.error))
+        if error := summary.error or self._sender.scanner.failure:
+            report.failed.append(self._item(b"", error))
         report.pending += [self._item(each.path, each.reason) for each in islice(self._catalog.skipped(), LISTED_MAX)]
         held = islice(self._catalog.todos(Lane.REMOVED), LISTED_MAX if self._sender.doubt else 0)
         report.pending += [self._item(each.path, f"not deleted: {self._sender.doubt}") for each in held]

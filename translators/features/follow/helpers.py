@@ -6,7 +6,8 @@ They address objects by gfid and name. Unlike a path, that never follows a symli
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Generic, TypeVar
 
@@ -70,6 +71,36 @@ class paced(Generic[T]):
             self._is_due = count % self._batch == 0
             return item
         raise StopAsyncIteration
+
+
+class Locks(Generic[T]):
+    """Locks by name. Several are taken together, so holders cannot deadlock. Taking free ones does not yield."""
+
+    def __init__(self) -> None:
+        self._held: dict[T, anyio.Event] = {}
+
+    def __contains__(self, name: T) -> bool:
+        return name in self._held
+
+    @asynccontextmanager
+    async def holding(self, *names: T) -> AsyncIterator[None]:
+        while taken := [self._held[name] for name in names if name in self._held]:
+            await taken[0].wait()
+        self._held.update(dict.fromkeys(names, released := anyio.Event()))
+        try:
+            yield
+        finally:
+            for name in set(names):
+                del self._held[name]
+            released.set()
+
+
+async def run_steps(steps: Iterable[None]) -> int:
+    """Exhaust an iterator, and let other tasks run after each step. Return the number of steps."""
+    count = 0
+    async for _ in paced(steps, 1):
+        count += 1
+    return count
 
 
 def parent_of(path: bytes) -> bytes:

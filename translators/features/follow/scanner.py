@@ -21,7 +21,7 @@ RESTORING = b".volgraph-restoring-"
 
 def exclusion(patterns: Sequence[str]) -> re.Pattern[str]:
     """Compile globs for `/path`. One that starts with a slash matches from the root, and any other at every depth."""
-    globs = [each.rstrip("/") for each in (*patterns, f"{RESTORING.decode()}*")]
+    globs = [each.rstrip("/") for each in (*patterns, "/lost+found", f"{RESTORING.decode()}*")]
     return re.compile("|".join(fnmatch.translate(each if each.startswith("/") else f"*/{each}") for each in globs))
 
 

@@ -1,49 +1,47 @@
 """Rounds: make the target equal to the volume.
 
 A round scans, applies renames and removals, and uploads. An object is deleted only after a segment has recorded that no
-row needs it. Nothing is remembered across a failure: the next round reads the target's listing and index again.
+version needs it. Nothing is remembered across a failure: the next round reads the target's listing and index again.
 """
 
 from __future__ import annotations
 
 import errno
-import hashlib
+import logging
 import math
 import stat
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import islice, takewhile
 
-import anyio.lowlevel
-
-from volgraph.graph import Call, Fd, Gfid, Loc, ReplyFuture, State, Translator, children_first, read_in_full
-from volgraph.graph.helpers import STEP_NS
+from volgraph.graph import Call, Gfid, ReplyFuture, State, Translator, children_first
 from volgraph.graph.status import Code, refusal
 from volgraph.graph.status.probe import query
 from volgraph.graph.status.tree import NodeStatus, with_served
 from volgraph.translators.common.encryption import Sealer
 
 from .catalog import Entry, Lane, Row, Todo
-from .changes import Changes, Watch
-from .helpers import ancestors_of, for_each, look_up, paced, reason_of, together
+from .changes import Changes
+from .helpers import Locks, ancestors_of, for_each, look_up, paced, reason_of, together
+from .objects import NO_SPACE, Objects
+from .reader import Skipped, Unstable, VersionReader
 from .scanner import Scanner
 from .state import new_volume_id, volume_id
 from .store import (
     EMPTIED,
-    MARKER,
+    MAY_BE_DAMAGED,
     OTHER,
-    OTHER_KEY,
-    ROW_BYTES_MAX,
-    XATTR_PREFIXES,
+    TARGET_FULL,
     Outdated,
     Store,
     bytes_of,
-    encode_row,
     metadata_of,
-    own_key,
     text_of,
+    upload_key,
 )
-from .target import PIECE_BYTES, STAGING, KeyRefused
+from .target import KeyRefused
+
+log = logging.getLogger("volgraph")
 
 LARGE_CONCURRENCY = 4
 CYCLE_SECONDS = 10.0
@@ -54,23 +52,10 @@ LINKS_MAX = 10
 """The number of hard links of a file that are searched for a version of it."""
 COMPARED_BYTES_MAX = 64 << 20
 """Having found this much data unchanged is worth a segment, so that the next process need not read it again."""
-NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-UNSTABLE = "it changed while it was read"
-
-
-class Skipped(Exception):
-    """One path cannot be sent now. The argument is the reason."""
-
-
-@contextmanager
-def _reading(child: Translator) -> Iterator[None]:
-    """An error of the volume concerns one file, unless the whole volume is down."""
-    try:
-        yield
-    except OSError as error:
-        if child.state is not State.UP:
-            raise
-        raise Skipped(reason_of(error)) from None
+PRUNE_SECONDS = 3600.0
+FAILURES_MAX = 100
+"""After this many files in a row have failed on the target, the round fails."""
+SUSPECT = "its contents have changed, but not its size or times, so it may be damaged"
 
 
 def retry_seconds(attempts: int) -> float:
@@ -98,7 +83,7 @@ class Sender:
     def __init__(self, child: Translator, store: Store, changes: Changes, exclude: Sequence[str]) -> None:
         self._child, self._store, self._changes = child, store, changes
         self._catalog, self._target, self._clock = store.catalog, store.target, child.seams.clock
-        self._call = Call()
+        self._call, self._objects = Call(), Objects(store)
         self.scanner = Scanner(child, store.catalog, changes, exclude)
         self.rate: Callable[[], float] = lambda: math.inf
         self.on_sent: Callable[[bytes], object] = lambda path: None
@@ -117,7 +102,13 @@ class Sender:
         self._delete_error: OSError | None = None
         self._compared_bytes = 0
         self._busy: set[bytes] = set()
-        """The paths that are being uploaded, copied or deleted."""
+        """The paths that are being uploaded or copied."""
+        self._files = Locks[bytes]()
+        """Held by gfid during an upload, so that the other names of a file find its contents on the target."""
+        self._failures = 0
+        self._has_new_contents = False
+        """Whether an unsaved row has an object that no saved row has."""
+        self.prune_at = 0.0
         self._free_at = 0.0
 
     # --- what the volume has ------------------------------------------------------------------------------------------
@@ -129,9 +120,7 @@ class Sender:
     @property
     def doubt(self) -> str:
         """Why nothing on the target may be deleted or replaced by an older version now, or ""."""
-        if self._doubt or self.scanner.failure:
-            return self._doubt or self.scanner.failure
-        return "" if self._events == self._events_scanned else "a node below has gone up or down"
+        return self._doubt or ("" if self._events == self._events_scanned else "a node below has gone up or down")
 
     @property
     def is_degraded(self) -> bool:
@@ -164,13 +153,16 @@ class Sender:
 
     # --- a round ------------------------------------------------------------------------------------------------------
 
-    async def round(self, verify: bool = False, retry: bool = False) -> None:
-        """Send everything that is due. `verify` ignores timestamps, and `retry` the pauses of skipped files."""
-        self.done = self.sent_bytes = 0
+    async def round(self, verify: bool = False, retry: bool = False, relist: bool = False) -> None:
+        """Send everything that is due.
+
+        `verify` ignores timestamps, and `retry` the pauses of skipped files. `relist` checks the target's listing.
+        """
+        self.done = self.sent_bytes = self._failures = 0
         for _ in range(3):
             try:
                 with self._reloading_after_failure():
-                    return await self._round(verify, retry)
+                    return await self._round(verify, retry, relist)
             except Outdated:
                 continue
         raise OSError(errno.EBUSY, f"another process writes to {self._store.location}")
@@ -183,9 +175,11 @@ class Sender:
             self.is_loaded = False  # the effect of a request that failed or was cancelled is unknown
             raise
 
-    async def _round(self, verify: bool, retry: bool) -> None:
+    async def _round(self, verify: bool, retry: bool, relist: bool) -> None:
         self._store.expire()
         await self._survey_as_owner()
+        if self.is_loaded and relist:
+            await self._store.verify_listing()
         if not self.is_loaded:
             await self._load(verify)
             await self._survey_as_owner()
@@ -193,6 +187,7 @@ class Sender:
         await self._send_all(retry)
         if self._was_obstructed:  # a file has become a directory or the reverse, and the old one is deleted now
             await self._send_all(retry=True)
+        await self._store.repair_copies()
         if self._delete_error is not None:
             raise self._delete_error
 
@@ -216,11 +211,11 @@ class Sender:
                 await self._remove()
                 if small_sent.settled:
                     await self._upload(Lane.SMALL, self._clock.monotonic() + CYCLE_SECONDS)
-                await self._commit()
+                await self._checkpoint()
 
         await together(upload, keep_up)
         await self._remove()
-        await self._commit()
+        await self._checkpoint()
 
     async def claim(self, again: bool) -> None:
         """Claim the target or check that it is ours. One that had a copy and is empty now needs `again`."""
@@ -240,19 +235,16 @@ class Sender:
         await self.claim(again=False)
         await store.unlock()
         self.scanner.has_index = False
-        await store.load()
+        await store.load(both_copies=True)
         self.scanner.has_index, self._must_commit, self._compared_bytes = True, bool(store.damage), 0
-        self._is_committing = False
+        self._is_committing, self._has_new_contents, self.prune_at = False, False, 0.0
         async for entry in paced(catalog.entries()):
             self.scanner.compare(entry, verify)
         async for path, row in paced(catalog.rows()):
-            is_misplaced = store.key is None and row.key.startswith(OTHER) and own_key(path)
+            is_misplaced = store.key is None and row.key.startswith(OTHER) and upload_key(path)
             if (found := catalog.entry(path)) is None or is_misplaced:
                 catalog.mark(path, found, self._clock.time_ns())
-        async for key in paced(catalog.keys()):
-            is_ours = bool(OTHER_KEY.fullmatch(key)) or key.startswith(STAGING)
-            if not catalog.is_used(key) and (is_ours or (store.key is None and own_key(bytes_of(key)))):
-                catalog.add_garbage(key, is_ours)
+        await self._objects.find_garbage()
         self.is_loaded = True
 
     def _set_row(self, path: bytes, row: Row | None) -> None:
@@ -261,11 +253,12 @@ class Sender:
             return
         catalog.set_row(path, row)
         catalog.set_unsaved(path)
+        self._has_new_contents |= row is not None and row.key != (old.key if old else "")
         if old and old.key and (row is None or row.key != old.key):
             catalog.add_garbage(old.key)
-        if old is None or row is None or row._replace(seen=old.seen) != old:
+        if old is None or row is None or row._replace(seen=old.seen, ctime=old.ctime) != old:
             self._must_commit = True
-            if old is None or row is None or not row.is_dir:
+            if old is None or row is None or not (row.is_dir or row.suspect):
                 self.on_sent(path)
 
     def _finish(self, todo: Todo, began: int) -> None:
@@ -288,12 +281,18 @@ class Sender:
     async def _remove(self) -> None:
         """Move the rows of renamed files, and drop those of removed objects. Then delete what is unused."""
         catalog, removed, absent = self._catalog, False, None
+        if self._clock.monotonic() >= self.prune_at and not self.doubt:
+            self.prune_at = self._clock.monotonic() + PRUNE_SECONDS
+            await self._store.prune()
+            await self._commit()  # before anything needs space
         await for_each(catalog.todos(Lane.REMOVED), self._follow_rename, self._target.concurrency)
         async for todo in paced(catalog.todos(Lane.REMOVED)):
             row = catalog.row(todo.path)
             if row is not None:
                 if self.doubt or todo.stamp > self._confirmed or self._new_path(row) is not None:
                     continue
+                if self._store.keep_ns and catalog.is_unsaved(todo.path):
+                    await self._commit()  # the history must get the last version
                 if absent is None or not (todo.path + b"/").startswith(absent + b"/"):
                     absent = await self._absent_ancestor(todo.path)
                 if absent is None or self.doubt:
@@ -306,7 +305,7 @@ class Sender:
             await self._commit()
 
     async def _absent_ancestor(self, path: bytes) -> bytes | None:
-        """Confirm a removal with a lookup. Return the topmost path that is gone with it, or None if it exists."""
+        """Confirm a removal with a lookup. Return the topmost path that is gone with it, or None if it may exist."""
         for above in ancestors_of(path):
             if (parent := self._catalog.entry(above)) is not None:
                 break
@@ -317,7 +316,7 @@ class Sender:
         with suppress(OSError):
             if await look_up(self._child, self._call, Gfid(parent.gfid), name) is None:
                 return path
-        self._changes.record([(Gfid(parent.gfid), name)])
+            self._changes.record([(Gfid(parent.gfid), name)])
         return None
 
     def _new_path(self, row: Row) -> bytes | None:
@@ -334,70 +333,74 @@ class Sender:
             return
         if self._may_hide_a_row(path) or (catalog.row(path) and self.doubt):
             return
-        key = own_key(path)
         if self._store.key is not None or row.key.startswith(OTHER):
             self._set_row(path, row)
             return
-        with self._reserved(path, todo.path):
-            moved = await self._moved(row, self._store.new_key() if key is None or catalog.is_obstructed(key) else key)
-            if moved.key != row.key:
-                self._set_row(path, moved)
+        if (key := upload_key(path)) is None or catalog.is_obstructed(key):
+            key = self._store.new_key()
+        with self._reserved(path, todo.path), suppress(Skipped):  # the upload tries again, and reports the failure
+            async with self._for_one_file():
+                if catalog.etag(key) is None and await self._objects.copy(row.key, key, row.sha256):
+                    self._set_row(path, row._replace(key=key, etag=catalog.etag(key) or ""))
+
+    # --- commits ------------------------------------------------------------------------------------------------------
+
+    @property
+    def _pending(self) -> int:
+        return self._catalog.todo_count + bool(self.scanner.failure)
+
+    async def _checkpoint(self) -> None:
+        """Commit, also if only to record that the copy has become complete or incomplete. Compact the index if due."""
+        store, latest = self._store, self._store.history.latest
+        self._must_commit |= latest is not None and bool(latest.pending) != bool(self._pending)
+        await self._commit()
+        if store.snapshot_due and not self.doubt:
+            await store.snapshot()
+        await self._commit()  # deletions may have moved objects into the history
 
     async def _commit(self) -> None:
         """Save the changed rows, and then delete the objects that they no longer need."""
         unused_until = self._catalog.next_stamp()
-        if self._must_commit or self._compared_bytes > COMPARED_BYTES_MAX:
-            self._must_commit, self._compared_bytes = False, 0
+        if self._must_commit or self._store.has_unsaved_history or self._compared_bytes > COMPARED_BYTES_MAX:
+            only_frees = not self._has_new_contents
+            self._must_commit, self._has_new_contents, self._compared_bytes = False, False, 0
             self._is_committing = True
-            await self._store.commit(may_snapshot=not self.doubt)
+            try:
+                await self._store.commit(self._pending)
+            except OSError as error:
+                # A full target cannot take the segment that allows the deletions, so they come first.
+                if error.errno in NO_SPACE and only_frees and not self._busy and await self._collect(unused_until):
+                    raise Outdated from None
+                raise
             self._is_committing = False
-        garbage = self._catalog.garbage()
+        await self._collect(unused_until)
+
+    async def _collect(self, unused_until: int) -> int:
+        """Delete the garbage from before a stamp, and the superseded segments. Return the number of objects deleted."""
+        garbage, deleted = self._catalog.garbage(), 0
         try:
             while self._may_delete and (batch := list(islice(garbage, DELETE_BATCH))):
-                await self._delete([(key, is_ours) for key, stamp, is_ours in batch if stamp < unused_until])
+                due = [(key, is_ours) for key, stamp, is_ours in batch if stamp < unused_until]
+                if self.scanner.failure:  # an unindexed object may belong to a file that the scan has missed
+                    due = [(key, is_ours) for key, is_ours in due if is_ours]
+                deleted += await self._objects.collect(due, self._is_dispensable)
             if self._may_delete:
                 await self._store.delete_old_segments()
         except OSError as error:  # a target that refuses deletions must still get the uploads
             self._delete_error = OSError(error.errno, f"a deletion failed: {reason_of(error)}")
+        return deleted
 
     @property
     def _may_delete(self) -> bool:
         return not self.doubt and self._delete_error is None
 
-    async def _delete(self, candidates: Sequence[tuple[str, bool]]) -> None:
-        catalog, keys = self._catalog, list[str]()
-
-        async def check(candidate: tuple[str, bool]) -> None:
-            key, is_ours = candidate
-            if catalog.is_used(key) or not (is_ours or await self._has_our_marker(key)):
-                catalog.drop_garbage(key)
-            else:
-                keys.append(key)
-
-        await for_each(candidates, check, self._target.concurrency)
-        if keys:
-            await self._store.verify()
-        keys = [key for key in keys if self._is_dispensable(key)]
-        if keys and not self.doubt:
-            with self._reserved(*map(bytes_of, keys)):
-                for key in keys:
-                    catalog.drop_garbage(key)
-                await self._target.delete(keys)
-                for key in keys:
-                    catalog.set_object(key, None)
-
     def _is_dispensable(self, key: str) -> bool:
         """An object that is not in the index may still be the only version of a file that waits for its upload."""
         path, catalog = bytes_of(key), self._catalog
-        entry = catalog.entry(path)
-        is_awaited = entry is not None and stat.S_ISREG(entry.mode) and catalog.todo(path) is not None
-        return not (is_awaited or path in self._busy or catalog.is_used(key))
-
-    async def _has_our_marker(self, key: str) -> bool:
-        """Return whether this volume wrote an object before a crash. What others have put on the target stays."""
-        with suppress(FileNotFoundError):
-            return (await self._target.get(key, None)).get(MARKER) == self._store.owner
-        return False
+        entry, row = catalog.entry(path), catalog.row(path)
+        is_waiting = entry is not None and stat.S_ISREG(entry.mode) and catalog.todo(path) is not None
+        is_superseded = row is not None and bool(catalog.sha256(key))
+        return not (self.doubt or path in self._busy or (is_waiting and not is_superseded))
 
     # --- uploads ------------------------------------------------------------------------------------------------------
 
@@ -411,34 +414,33 @@ class Sender:
         if todo is None or entry is None or path in self._busy or todo.retry_at > self._clock.monotonic():
             return
         try:
-            with self._reserved(path), self._changes.watching(Gfid(entry.gfid)) as watch:
-                self._set_row(path, await self._sent_row(entry, todo, watch))
+            with self._reserved(path):
+                async with self._files.holding(entry.gfid), self._for_one_file(is_retry=todo.attempts > 0):
+                    with self._changes.watching(Gfid(entry.gfid)) as watch:
+                        reader = VersionReader(self._child, self._changes, watch)
+                        self._set_row(path, await self._sent_row(entry, todo, reader))
         except Skipped as skipped:
             if (now := catalog.todo(path)) is not None and now.lane != Lane.REMOVED:
+                now = now._replace(reason=str(skipped), cause=skipped.cause)
                 retry_at = self._clock.monotonic() + retry_seconds(now.attempts)
-                catalog.set_todo(path, now._replace(attempts=now.attempts + 1, retry_at=retry_at, reason=str(skipped)))
+                catalog.set_todo(path, now._replace(attempts=now.attempts + 1, retry_at=retry_at))
         else:
             self._finish(todo, began)
 
-    async def _describe(self, gfid: Gfid) -> Row:
-        """Return the row of an object, without its contents."""
-        seen, loc, xattrs = self._clock.time_ns(), Loc(gfid), dict[str, bytes]()
-        with _reading(self._child):
-            iatt = (await self._child.stat(self._call, loc)).iatt
-            target = (await self._child.readlink(self._call, loc, 4096)).target if iatt.is_symlink else b""
-            try:
-                xattrs = (await self._child.getxattr(self._call, loc, None)).values
-            except OSError as error:
-                if error.errno not in (errno.EOPNOTSUPP, errno.ENODATA):
-                    raise
-        kept = tuple(sorted((name, value.hex()) for name, value in xattrs.items() if name.startswith(XATTR_PREFIXES)))
-        size = iatt.size if iatt.is_file else 0
-        row = Row(
-            gfid.hex(), iatt.mode, iatt.uid, iatt.gid, iatt.mtime_ns, seen, size, iatt.rdev, kept, text_of(target)
-        )
-        if kept and len(encode_row(b"", row)) > ROW_BYTES_MAX:
-            raise Skipped("its extended attributes are too large")
-        return row
+    @asynccontextmanager
+    async def _for_one_file(self, is_retry: bool = False) -> AsyncIterator[None]:
+        """Turn an error of the target into `Skipped`, if the target still replies."""
+        try:
+            yield
+        except OSError as error:
+            if error.errno in NO_SPACE:
+                raise Skipped(f"{self._store.location} is full", TARGET_FULL) from None
+            self._failures += not is_retry and error.errno != errno.EFBIG
+            if error.errno == errno.ENOTCONN or self._child.state is not State.UP or self._failures > FAILURES_MAX:
+                raise
+            self._store.expire()
+            await self._store.verify()
+            raise Skipped(f"{reason_of(error)} on the target") from None
 
     def _may_hide_a_row(self, path: bytes) -> bool:
         """Return whether the index has a file where a path needs a directory, and doubt protects that file."""
@@ -454,65 +456,62 @@ class Sender:
         ):
             raise Skipped(f"the target may have a later version, and {self.doubt}")
 
-    async def _sent_row(self, entry: Entry, todo: Todo, watch: Watch) -> Row:
+    async def _sent_row(self, entry: Entry, todo: Todo, reader: VersionReader) -> Row:
         """Upload an object unless the target has its contents, and return its row."""
         catalog, path, old = self._catalog, entry.path, self._catalog.row(entry.path)
-        key = own_key(path) if self._store.key is None and stat.S_ISREG(entry.mode) else None
+        key = upload_key(path) if self._store.key is None and stat.S_ISREG(entry.mode) else None
         if key is not None and catalog.is_obstructed(key):
             if not todo.attempts:
                 self._was_obstructed = True
                 raise Skipped("another object is in its way on the target")
             key = None
-        must_replace = key is not None and catalog.etag(key) is not None and (old is None or old.key != key)
-        if old and not (todo.forced or must_replace) and old.is_current(entry) and catalog.is_intact(old):
-            return await self._moved(old, key)
-        row = await self._describe(watch.gfid)
+        if old and not todo.forced and old.is_current(entry) and catalog.is_intact(old):
+            is_placed = key in (None, old.key) or self.doubt
+            return old if is_placed else await self._objects.reuse(old, key) or old
+        row = await reader.describe()
         if not stat.S_ISREG(row.mode):
             if old is None or (stat.S_IFMT(old.mode), old.target) != (stat.S_IFMT(row.mode), row.target):
                 self._protect(path, row)
             return row
-        if not must_replace and (same := await self._stored_version(old, row, watch)):
-            if same is not old:
-                self._protect(path, row)
-            return await self._moved(row._replace(sha256=same.sha256, key=same.key, etag=same.etag), key)
-        await self._store.verify()
+        if old and todo.cause == MAY_BE_DAMAGED and todo.retry_at and old.has_times_of(row) and catalog.is_intact(old):
+            raise Skipped(SUSPECT, MAY_BE_DAMAGED)  # only a heal reads it again
         try:
-            if key is not None:
-                with suppress(KeyRefused):
-                    return await self._put(path, row, key, watch)
-            return await self._put(path, row, self._store.new_key(), watch)
-        except OSError as error:
-            if error.errno not in NO_SPACE:
-                raise
-            raise Skipped(f"{reason_of(error)} on the target") from None
+            return await self._stored_version(path, key, reader) or await self._put(path, key, reader)
+        except Unstable:
+            await reader.describe_growing()
+            return await self._put(path, key, reader)
 
-    async def _stored_version(self, old: Row | None, row: Row, watch: Watch) -> Row | None:
-        """Return a row whose object has the file's present contents. Encrypted hard links can share an object."""
-        catalog = self._catalog
-        links = [each for _, each in islice(catalog.rows_of(row.gfid), LINKS_MAX)] if self._store.key else []
-        alike = [each for each in (old, *links) if each and each.key and each.size == row.size]
-        if not any(map(catalog.is_intact, alike)):
+    async def _stored_version(self, path: bytes, key: str | None, reader: VersionReader) -> Row | None:
+        """Return the row of a file, if the target has its present contents anywhere."""
+        old, row = self._catalog.row(path), reader.row
+        if not (old and old.key and old.size == row.size) and not self._objects.may_have(row, key):
             return None
-        reader = self._reader(row, watch)
-        while await reader.read():
-            pass
-        same = next((each for each in alike if each.sha256 == reader.sha256 and catalog.is_intact(each)), None)
-        self._compared_bytes += row.size if same else 0
-        return same
-
-    async def _moved(self, row: Row, key: str | None) -> Row:
-        """Copy an object to its own key, if it is elsewhere and that key is free. Return the row that results."""
-        if key is not None and self._catalog.etag(key) is None:
-            await self._store.verify()
-            with suppress(KeyRefused):
-                self._catalog.set_object(key, etag := await self._target.copy(row.key, key, row.size))
-                return row._replace(key=key, etag=etag)
-        return row
-
-    async def _put(self, path: bytes, row: Row, key: str, watch: Watch) -> Row:
+        row = row._replace(sha256=await reader.hash())
+        if old and old.sha256 == row.sha256:
+            row = row._replace(key=old.key, etag=old.etag)
+            self._compared_bytes += row.size
+        elif old and old.has_times_of(row) and self._store.locations(old):
+            if not old.suspect:
+                log.warning("%s: not sending %r: %s", self._store.location, "/" + text_of(path), SUSPECT)
+            self._set_row(path, old._replace(suspect=1))
+            raise Skipped(SUSPECT, MAY_BE_DAMAGED)
+        if row.key and self.doubt and self._catalog.is_intact(row):
+            return row
         self._protect(path, row)
-        store, reader = self._store, self._reader(row, watch)
+        return await self._objects.reuse(row, key)
+
+    async def _put(self, path: bytes, key: str | None, reader: VersionReader) -> Row:
+        """Upload a file under its own key if that is possible, and otherwise under a random one."""
+        self._protect(path, reader.row)
+        if key is not None and await self._objects.vacate(key):
+            with suppress(KeyRefused):
+                return await self._put_at(key, reader)
+        return await self._put_at(self._store.new_key(), reader)
+
+    async def _put_at(self, key: str, reader: VersionReader) -> Row:
+        store, row = self._store, reader.row
         sealer = None if store.key is None else Sealer(store.key)
+        reader.rewind()
 
         async def source() -> bytes:
             if reader.sha256:
@@ -523,8 +522,9 @@ class Sender:
             await self._throttle(len(piece))
             return piece
 
-        etag = await self._target.put(key, source, row.size, {} if sealer else metadata_of(row, store.owner))
-        self._catalog.set_object(key, etag)
+        etag = await self._objects.put(key, source, row.size, {} if sealer else metadata_of(row, store.owner))
+        self._catalog.identify(key, etag, reader.sha256, row.size)
+        self._failures = 0
         return row._replace(sha256=reader.sha256, key=key, etag=etag)
 
     async def _throttle(self, size: int) -> None:
@@ -533,36 +533,3 @@ class Sender:
             now = self._clock.monotonic()
             self._free_at = max(self._free_at, now) + size / rate
             await self._clock.sleep(self._free_at - now)
-
-    def _reader(self, row: Row, watch: Watch) -> VersionReader:
-        return VersionReader(self._child, row, lambda: self._changes.is_steady(watch))
-
-
-class VersionReader:
-    """Reads the version of a file that a row describes. It raises `Skipped` instead of returning a mixture."""
-
-    def __init__(self, child: Translator, row: Row, is_steady: Callable[[], bool]) -> None:
-        self._child, self._row, self._is_steady = child, row, is_steady
-        self._gfid, self._offset, self._digest = Gfid.fromhex(row.gfid), 0, hashlib.sha256()
-        self.sha256 = ""
-        """Set when the last piece has been read, and the file is known not to have changed."""
-
-    async def read(self) -> bytes:
-        """Return the next piece, or nothing at the end."""
-        if self.sha256:
-            return b""
-        child, row, size = self._child, self._row, min(PIECE_BYTES, self._row.size - self._offset)
-        if self._offset:
-            await anyio.lowlevel.checkpoint()
-        elif abs(row.seen - row.mtime) < STEP_NS and any(node.remote for node in children_first(child)):
-            await child.seams.clock.sleep(STEP_NS / 1e9)  # so that a write by another client changes the mtime
-        with _reading(child):
-            piece = bytes(await read_in_full(child, Call(), Fd(self._gfid), size, self._offset)) if size else b""
-            self._offset += size
-            now = (await child.stat(Call(), Loc(self._gfid))).iatt
-        if len(piece) != size or (now.size, now.mtime_ns) != (row.size, row.mtime) or not self._is_steady():
-            raise Skipped(UNSTABLE)
-        self._digest.update(piece)
-        if self._offset == row.size:
-            self.sha256 = self._digest.hexdigest()
-        return piece

@@ -52,6 +52,11 @@ class Summary:
     """This and the two fields above describe what that round left unsent."""
     note: str = ""
     """Why it was left."""
+    note_cause: str = ""
+    """The problem code of that note, if only the operator can fix it."""
+    note_path: str = ""
+    """The file that the note names, unless its path is too long."""
+    history_bytes: int = 0
     error: str = ""
     """Why the last round failed, if it did."""
     cause: str = ""
@@ -70,5 +75,7 @@ class Summary:
 
     async def write(self, child: Translator, key: str) -> None:
         fields = attrs.asdict(attrs.evolve(self, note=self.note[:TEXT_MAX], error=self.error[:TEXT_MAX]))
+        if len(self.note_path) > TEXT_MAX:
+            del fields["note_path"]
         value = json.dumps({name: value for name, value in fields.items() if value}, separators=(",", ":"))
         await child.setxattr(Call(), ROOT_LOC, {key: value.encode()})

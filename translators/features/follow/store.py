@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import errno
 import json
+import logging
 import re
 import stat
+import unicodedata
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 import anyio
 import attrs
@@ -22,16 +25,28 @@ from volgraph.graph.status import SPEC, Code, Remedy, refusal
 from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.translators.common.encryption import Key, Secret
 
-from .catalog import Catalog, Row
-from .helpers import for_each, paced, reason_of
-from .target import RESERVED, STAGING, Metadata, Target, source_of
+from .catalog import TIME_MAX, Catalog, Row
+from .helpers import for_each, paced, reason_of, run_steps
+from .history import UNKNOWN, Gap, History, Record, State, Stray, Version
+from .target import RESERVED, STAGING, Archived, Metadata, Target, source_of
+
+log = logging.getLogger("volgraph")
+
+T = TypeVar("T")
 
 FORMAT = 1
+HISTORY_FORMAT = 1
 META = f"{RESERVED}/meta/"
 OWNER = f"{META}owner"
-SEGMENT = re.compile(re.escape(META) + r"index-([0-9]{12})")
+COPY = f"{META}copy-"
+"""The prefix of the second copy of the owner record and of each segment."""
+SEGMENT = re.compile(re.escape(META) + r"(?:copy-)?index-([0-9]{12})")
 OTHER = f"{RESERVED}/other/"
 OTHER_KEY = re.compile(re.escape(OTHER) + r"[0-9a-f]{2}/[0-9a-f]{30}")
+OLD = f"{RESERVED}/old/"
+UNINDEXED = f"{OLD}unindexed/"
+NO_OWNER = "0" * 32
+"""Stands for the owner of a target that has an index and no owner record."""
 MARKER = "volgraph"
 """The metadata field that shows that a follower wrote an object. It holds the id of the volume."""
 
@@ -53,6 +68,9 @@ NOT_OWNER = "not-owner"
 """The problem code for a target that belongs to another volume, or to none."""
 EMPTIED = "emptied"
 """The problem code for a target that has lost its copy. It may be the mount point of a disk that is not mounted."""
+TARGET_FULL = "target-full"
+MAY_BE_DAMAGED = "may-be-damaged"
+"""The problem code for a file whose contents have changed, while its size and times have not."""
 RESTORE = Remedy("if this volume replaces a lost one", ("volgraph", "restore", SPEC))
 
 # --- paths and keys ---------------------------------------------------------------------------------------------------
@@ -79,11 +97,33 @@ def own_key(path: bytes) -> str | None:
     return text_of(path) if is_safe else None
 
 
+def upload_key(path: bytes) -> str | None:
+    """Like `own_key`, for a new object. Some stores take all Unicode forms of a key for one, so only NFC is written."""
+    return own_key(path) if unicodedata.is_normalized("NFC", text_of(path)) else None
+
+
+def old_key(sha256: str) -> str:
+    return f"{OLD}{sha256[:2]}/{sha256[2:]}"
+
+
+def sha256_in(key: str) -> str:
+    """The inverse of `old_key`."""
+    return key.removeprefix(OLD).replace("/", "")
+
+
+def _segment_key(number: int) -> str:
+    return f"{META}index-{number:012}"
+
+
+def _copies(key: str) -> tuple[str, str]:
+    return key, COPY + key.removeprefix(META)
+
+
 def metadata_of(row: Row, owner: str) -> Metadata:
-    """Return the metadata of an unencrypted object. rclone reads the same fields."""
+    """Return the metadata of an unencrypted object. rclone reads its mtime, mode, uid and gid."""
     seconds, rest = divmod(max(row.mtime, 0), 10**9)
-    ids = {"uid": str(row.uid), "gid": str(row.gid)}
-    return {MARKER: owner, "mtime": f"{seconds}.{rest:09}", "mode": f"{row.mode:o}", **ids}
+    numbers = {name: str(getattr(row, name)) for name in ("uid", "gid", "size", "seen")}
+    return {MARKER: owner, "mtime": f"{seconds}.{rest:09}", "mode": f"{row.mode:o}", **numbers}
 
 
 def described_by(metadata: Metadata, row: Row) -> Row:
@@ -111,32 +151,59 @@ _RANGES = {
     "seen": range(1 << 63),
     "size": range(1 << 63),
     "rdev": range(1 << 64),
+    "ctime": range(1 << 63),
+    "suspect": range(2),
 }
+_MALFORMED = (ValueError, TypeError, AttributeError, KeyError, RecursionError, zlib.error)
 
 
-def encode_row(path: bytes, row: Row | None) -> bytes:
+def _line(fields: object) -> bytes:
+    return json.dumps(fields, separators=(",", ":")).encode() + b"\n"
+
+
+def encode_row(path: bytes, row: Row | None, **times: int) -> bytes:
     """Return one line of a segment. A path without a row has been removed."""
     fields = {} if row is None else row._replace(xattrs=dict(row.xattrs))._asdict()  # type: ignore[arg-type]
     given = {name: value for name, value in fields.items() if value or name not in Row._field_defaults}
-    return json.dumps({"path": text_of(path), **given}, separators=(",", ":")).encode() + b"\n"
+    return _line({"path": text_of(path), **given, **times})
 
 
-def decode_row(line: bytes) -> tuple[bytes, Row | None]:
-    """Parse and validate one line of a segment. Raise ValueError if it is malformed."""
-    try:
-        fields = json.loads(line)
-        path = bytes_of(fields.pop("path"))
-        names = path.split(b"/") if path else ()
-        if b"\0" in path or any(name in (b"", b".", b"..") or len(name) > NAME_BYTES_MAX for name in names):
-            raise ValueError("invalid path")
-        if not fields:
-            return path, None
-        xattrs = tuple(sorted(fields.pop("xattrs", {}).items()))
-        row = Row(xattrs=xattrs, **{name: value for name, value in fields.items() if name in Row._fields})
-        _validate(path, row)
-    except (TypeError, AttributeError, KeyError, RecursionError) as error:
-        raise ValueError("malformed row") from error
+def _decode_row(fields: Any) -> tuple[bytes, Row | None]:
+    path = bytes_of(fields.pop("path"))
+    names = path.split(b"/") if path else ()
+    if b"\0" in path or any(name in (b"", b".", b"..") or len(name) > NAME_BYTES_MAX for name in names):
+        raise ValueError("invalid path")
+    if not fields:
+        return path, None
+    xattrs = tuple(sorted(fields.pop("xattrs", {}).items()))
+    row = Row(xattrs=xattrs, **{name: value for name, value in fields.items() if name in Row._fields})
+    _validate(path, row)
     return path, row
+
+
+def _encode_record(record: Record) -> bytes:
+    if isinstance(record, State | Stray):
+        return _line(record._asdict())
+    row = record.row if isinstance(record, Version) else None
+    return encode_row(record.path, row, since=record.since, until=record.until or 0)
+
+
+def _decode_record(fields: Any) -> Record:
+    if "pending" in fields:
+        return State(_number(fields["time"]), _number(fields["pending"], UNKNOWN))
+    since = _number(fields.pop("since"))
+    if "path" not in fields:
+        return Stray(fields["key"].encode().decode(), since)
+    until = _number(fields.pop("until"), 1)
+    path, row = _decode_row(fields)
+    return Gap(path, since, until) if row is None else Version(path, since, until, row)
+
+
+def _number(value: object, low: int = 0) -> int:
+    """Validate a time or a count. The bound leaves a range for the times that follow it."""
+    if type(value) is not int or not low <= value < TIME_MAX - 10**18:
+        raise ValueError("a number is out of range")
+    return value
 
 
 def _validate_numbers(row: Row) -> None:
@@ -166,8 +233,18 @@ def _validate(path: bytes, row: Row) -> None:
 # --- the store --------------------------------------------------------------------------------------------------------
 
 
+class _Segment(NamedTuple):
+    base: int
+    snapshot: int
+    rows: bytes
+    time: int = 0
+    """0 if its writer kept no history."""
+    horizon: int = 0
+    records: tuple[Any, ...] = ()
+
+
 class Outdated(Exception):
-    """The owner record, the index or the id of the volume has changed since it was read."""
+    """The owner record, the index, an object or the id of the volume has changed since it was read."""
 
 
 @attrs.define(eq=False)
@@ -180,11 +257,16 @@ class Store:
     seams: Seams
     read_secret: Callable[[], Secret] | None
     """None for a target without encryption."""
+    keep_ns: int = 0
 
+    history: History = attrs.field(init=False)
     owner: str = attrs.field(init=False, default="")
     key: Key | None = attrs.field(init=False, default=None, repr=False)
     damage: dict[str, str] = attrs.field(init=False, factory=dict)
-    """What is wrong with each segment that the last `load` could not read completely, by key."""
+    """What is wrong with each record or segment of which no copy could be read completely, by key."""
+    bad_copies: dict[str, str] = attrs.field(init=False, factory=dict)
+    """What is wrong with each copy whose twin is intact, by key."""
+    has_unsaved_history: bool = attrs.field(init=False, default=False)
     _meta: dict[str, str] = attrs.field(init=False, factory=dict)
     """The etags of the owner record and the segments."""
     _key_record: str = attrs.field(init=False, default="")
@@ -192,33 +274,46 @@ class Store:
     """The first segment that is needed."""
     _last: int = attrs.field(init=False, default=0)
     _snapshot_end: int = attrs.field(init=False, default=0)
+    _snapshot_rows: int = attrs.field(init=False, default=0)
+    """The number of rows and history records in the latest snapshot."""
     _verified: bool = attrs.field(init=False, default=False)
     _lock: anyio.Lock = attrs.field(init=False, factory=anyio.Lock)
     """Keeps `verify` from listing the segments while one is written or deleted."""
 
-    def new_key(self) -> str:
+    def __attrs_post_init__(self) -> None:
+        self.history = History(self.catalog)
+
+    def new_key(self, prefix: str = OTHER) -> str:
         digits = f"{self.seams.random.getrandbits(128):032x}"
-        return f"{OTHER}{digits[:2]}/{digits[2:]}"
+        return f"{prefix}{digits[:2]}/{digits[2:]}"
 
     # --- ownership ----------------------------------------------------------------------------------------------------
 
     async def read_owner(self) -> str:
-        """Return the id of the volume that owns the target, or "" if it has no owner record."""
+        """Return the id of the volume that owns the target, or "" if it holds no copy."""
         self._meta, self.owner, self._verified = await self._list_meta(), "", True
-        if OWNER in self._meta:
-            try:
-                record = json.loads(await self._read(OWNER, 4096))
-                version, owner, key_record = record["format"], record["id"], bytes.fromhex(record["key"]).hex()
-                if not re.fullmatch(r"[0-9a-f]{32}", owner):
-                    raise ValueError(owner)
-            except (ValueError, TypeError, KeyError, RecursionError):
-                raise self._misconfigured(f"has a damaged owner record, {OWNER}") from None
-            if version != FORMAT:
-                raise self._misconfigured("was written by a later release of volgraph")
+        self.damage, self.bad_copies = {}, {}
+        if found := await self._read_either(OWNER, self._parse_owner, both=True):
+            self.owner, key_record = found
             if key_record != self._key_record:
                 self._key_record, self.key = key_record, None
-            self.owner = owner
+        elif not self._meta:
+            self.damage = {}
+        elif self.read_secret is not None:
+            raise self._misconfigured(f"has no usable key record in {OWNER}: {self.damage[OWNER]}")
+        else:
+            self.owner = NO_OWNER
         return self.owner
+
+    def _parse_owner(self, data: bytes) -> tuple[str, str]:
+        record = json.loads(data)
+        version, owner, key_record = record["format"], record["id"], bytes.fromhex(record["key"]).hex()
+        checksum = _owner_checksum(version, owner, key_record)
+        if not re.fullmatch(r"[0-9a-f]{32}", owner) or record.get("crc32", checksum) != checksum:
+            raise ValueError("invalid owner record")
+        if version != FORMAT:
+            raise self._misconfigured("was written by a later release of volgraph")
+        return owner, key_record
 
     async def unlock(self) -> None:
         """Get the key of an encrypted target. Raise an error unless the spec and the target agree."""
@@ -230,9 +325,10 @@ class Store:
             self.key = await self._with_secret(lambda secret: secret.unlock(bytes.fromhex(self._key_record)))
 
     async def _with_secret(self, use: Callable[[Secret], Any]) -> Any:
-        assert self.read_secret is not None
+        read_secret = self.read_secret  # on a thread, because the file may be in a mount of this volume
+        assert read_secret is not None
         try:
-            return await self.seams.blocking.run(use, self.read_secret())
+            return await self.seams.blocking.run(lambda: use(read_secret()))
         except OSError as error:
             raise refusal(error.errno or errno.EIO, reason_of(error), cause=Code.MISCONFIGURED) from None
 
@@ -240,7 +336,10 @@ class Store:
         return refusal(errno.EINVAL, f"{self.location} {fact}", *remedies, cause=Code.MISCONFIGURED)
 
     def not_ours(self) -> OSError:
-        message = f"{self.location} belongs to another volume"
+        fact = "belongs to another volume"
+        if self.owner == NO_OWNER:
+            fact = f"has no usable owner record in {OWNER}: {self.damage[OWNER]}"
+        message = f"{self.location} {fact}"
         return refusal(errno.EBUSY, message, RESTORE, Remedy("otherwise, name an empty target"), cause=NOT_OWNER)
 
     async def require_empty(self) -> None:
@@ -257,17 +356,19 @@ class Store:
         self.key, record = await self._with_secret(Secret.new_record) if self.read_secret else (None, b"")
         self._key_record = record.hex()
         try:
-            self._meta[OWNER] = await self.target.create(OWNER, self._owner_record(owner))
+            await self._create_both(OWNER, self._owner_record(owner))
         except FileExistsError:
             raise self.not_ours() from None
         self.owner = owner
 
     async def take_over(self, owner: str) -> None:
         record = self._owner_record(owner)
-        await self.target.put(OWNER, source_of(record), len(record), {})
+        for key in reversed(_copies(OWNER)):  # the first copy decides
+            await self.target.put(key, source_of(record), len(record), {})
 
     def _owner_record(self, owner: str) -> bytes:
-        return json.dumps({"format": FORMAT, "id": owner, "key": self._key_record}).encode() + b"\n"
+        checksum = _owner_checksum(FORMAT, owner, self._key_record)
+        return _line({"format": FORMAT, "id": owner, "key": self._key_record, "crc32": checksum})
 
     def expire(self) -> None:
         """Make the next `verify` ask the target."""
@@ -281,11 +382,27 @@ class Store:
                     raise Outdated
                 self._verified = True
 
+    async def verify_listing(self) -> None:
+        """Like `verify`, but for all objects. No upload may be in flight."""
+        missing = self.catalog.object_count()
+
+        def visit(key: str, etag: str) -> None:
+            nonlocal missing
+            if not key.startswith(META):
+                missing -= 1
+                if self.catalog.etag(key) != etag:
+                    raise Outdated
+
+        await self.verify()
+        await self.target.list("", visit)
+        if missing:
+            raise Outdated
+
     async def _list_meta(self) -> dict[str, str]:
         found = dict[str, str]()
 
         def visit(key: str, etag: str) -> None:
-            if key == OWNER or SEGMENT.fullmatch(key):
+            if key in _copies(OWNER) or SEGMENT.fullmatch(key):
                 found[key] = etag
             if len(found) > META_OBJECTS_MAX:
                 raise self._misconfigured(f"has more than {META_OBJECTS_MAX:,} index segments")
@@ -293,127 +410,293 @@ class Store:
         await self.target.list(META, visit)
         return found
 
-    async def _read(self, key: str, limit: int) -> bytes:
+    # --- two copies ---------------------------------------------------------------------------------------------------
+
+    async def _read(self, key: str) -> bytes:
         data = bytearray()
 
         async def sink(piece: bytes) -> None:
             data.extend(piece)
-            if len(data) > limit:
+            if len(data) > SEGMENT_BYTES_MAX:
                 raise ValueError("it is too large")
 
         await self.target.get(key, sink)
         return bytes(data)
 
+    async def _read_either(self, key: str, parse: Callable[[bytes], T], both: bool) -> T | None:
+        """Parse the first intact copy of a record or segment. Note faults in `bad_copies`, or else in `damage`."""
+        found, faults = None, dict[str, str]()
+        for each in _copies(key):
+            try:
+                if each not in self._meta:
+                    faults[each] = "it is missing"
+                elif found is None:
+                    found = parse(data := await self._read(each))
+                elif both and await self._read(each) != data:
+                    faults[each] = "it differs from the first copy"
+            except Archived:
+                faults[each] = "it is archived"
+            except _MALFORMED:
+                faults[each] = "it is damaged"
+            except OSError as error:
+                if error.errno not in (errno.EBADMSG, errno.EUCLEAN):
+                    raise
+                faults[each] = "it is damaged"
+        if found is None:
+            self.damage[key] = faults[key]
+        else:
+            self.bad_copies.update(faults)
+        return found
+
+    async def _create_both(self, key: str, data: bytes) -> None:
+        async with self._lock:
+            for each in _copies(key):
+                self._meta[each] = await self.target.create(each, data)
+
+    async def repair_copies(self) -> None:
+        """Replace each of `bad_copies` with its twin. This also completes a target that has only first copies."""
+        for key, fault in tuple(self.bad_copies.items()):
+            (twin,) = set(_copies(key.replace(COPY, META))) - {key}
+            if twin in self._meta:
+                log.info("%s: writing %s again, because %s", self.location, key, fault)
+                data = await self._read(twin)
+                async with self._lock:
+                    if key in self._meta:
+                        self._meta[key] = await self.target.put(key, source_of(data), len(data), {})
+                    else:
+                        self._meta[key] = await self.target.create(key, data)
+            del self.bad_copies[key]
+
     # --- reading the index --------------------------------------------------------------------------------------------
 
-    async def load(self) -> None:
+    async def load(self, both_copies: bool = False) -> None:
         """Fill the catalog with the listing and the index. What cannot be parsed is skipped, and noted in `damage`."""
 
         def listed(key: str, etag: str) -> None:
             if not key.startswith(META):
                 self.catalog.set_object(key, etag)
 
-        async for _ in paced(self.catalog.forget_target(), 1):
-            pass
+        await run_steps(self.catalog.forget_target())
         await self.target.list("", listed)
-        numbers, self.damage = self._numbers(), {}
-        self._base, self._last, self._snapshot_end = 1, max(numbers, default=0), 0
+        self.history, self.has_unsaved_history = History(self.catalog), False
+        numbers = sorted({int(found[1]) for key in self._meta if (found := SEGMENT.fullmatch(key))})
+        self._base, self._last, self._snapshot_end, self._snapshot_rows = 1, max(numbers, default=0), 0, 0
         for number in reversed(numbers):
             if segment := await self._segment(number):
-                self._base, self._snapshot_end = segment[0]["base"], segment[0]["snapshot"]
+                self._base, self._snapshot_end = segment.base, segment.snapshot
                 break
-        needed = [number for number in numbers if number >= self._base]
-        for before, number in zip([self._base - 1, *needed], needed, strict=False):
-            if number != before + 1:
-                self.damage[_segment_key(before + 1)] = "it is missing"
-        for at in range(0, len(needed), PREFETCHED):
-            await self._replay(needed[at : at + PREFETCHED])
+        await self._replay([number for number in numbers if number >= self._base], both_copies)
+        async for key, _ in paced(self.history.strays()):
+            if key not in self._meta and self.catalog.etag(key) is None:
+                self.history.drop_stray(key)
+        await run_steps(self.history.check_out())
 
-    def _numbers(self) -> list[int]:
-        return sorted(int(found[1]) for key in self._meta if (found := SEGMENT.fullmatch(key)))
-
-    async def _replay(self, numbers: list[int]) -> None:
-        bodies = dict[int, bytes]()
+    async def _replay(self, numbers: list[int], both_copies: bool) -> None:
+        """Apply segments in order. From the first fault on, every state is `UNKNOWN`."""
+        fetched, expected, is_whole = dict[int, _Segment | None](), self._base, True
 
         async def fetch(number: int) -> None:
-            if segment := await self._segment(number):
-                bodies[number] = segment[1]
+            fetched[number] = await self._segment(number, both_copies)
 
-        await for_each(numbers, fetch, PREFETCHED)
-        for number in sorted(bodies):
-            async for line in paced(bodies.pop(number).splitlines()):
-                try:
-                    self.catalog.set_row(*decode_row(line))
-                except ValueError:
-                    self.damage[_segment_key(number)] = "it has invalid rows"
+        for at, number in enumerate(numbers):
+            if not fetched:
+                await for_each(numbers[at : at + PREFETCHED], fetch, PREFETCHED)
+            segment = fetched.pop(number)
+            if number != expected:
+                self.damage[_segment_key(expected)] = "it is missing"
+            if is_whole and (segment is None or number != expected):
+                self.history.add(State(self.history.next_time(0), UNKNOWN))
+                is_whole = False
+            if segment is not None:
+                is_whole = await self._apply(number, segment, is_whole)
+            expected = number + 1
 
-    async def _segment(self, number: int) -> tuple[dict[str, int], bytes] | None:
-        """Return the header and the rows of a segment, or None if it is damaged."""
-        try:
-            data = await self._read(_segment_key(number), SEGMENT_BYTES_MAX)
-            inflater = zlib.decompressobj(wbits=31)
-            text = inflater.decompress(
-                self.key.unseal(data, b"index %d" % number) if self.key else data, SEGMENT_BYTES_MAX
-            )
-            line, _, body = text.partition(b"\n")
-            header = json.loads(line)
-            is_numbered = all(type(header[name]) is int for name in ("number", "base", "snapshot"))
-            if inflater.eof and is_numbered and header["number"] == number and 1 <= header["base"] <= number:
-                return header, body
-        except (ValueError, TypeError, KeyError, RecursionError, zlib.error):
-            pass
-        except OSError as error:
-            if error.errno not in (errno.EBADMSG, errno.EUCLEAN):
-                raise
-        self.damage[_segment_key(number)] = "it is damaged"
-        return None
+    async def _apply(self, number: int, segment: _Segment, is_whole: bool) -> bool:
+        """Add a segment to the history. Return whether that is still whole."""
+        history, lines = self.history, segment.rows.splitlines()
+        time = seen = segment.time or history.next_time(0)
+        async for line in paced(lines):
+            try:
+                fields = json.loads(line)
+                since = _number(fields.pop("since", time))
+                path, row = _decode_row(fields)
+                seen = max(seen, _number(row.seen) if row else 0)
+                history.set_row(path, row, since)
+            except _MALFORMED:
+                self.damage[_segment_key(number)], is_whole = "it has invalid rows", False
+        # A writer without history has replaced objects, so its last state is the only one.
+        async for fields in paced(segment.records if segment.time else [State(seen, 0)._asdict()]):
+            try:
+                record = _decode_record(fields)
+                history.add(State(record.time, UNKNOWN) if isinstance(record, State) and not is_whole else record)
+            except _MALFORMED:
+                self.damage[_segment_key(number)], is_whole = "it has invalid history records", False
+        await run_steps(history.expire(segment.horizon if segment.time else seen))
+        if number <= self._snapshot_end:
+            self._snapshot_rows += len(lines) + len(segment.records)
+        return is_whole
+
+    async def _segment(self, number: int, both_copies: bool = False) -> _Segment | None:
+        return await self._read_either(_segment_key(number), partial(self._parse_segment, number), both_copies)
+
+    def _parse_segment(self, number: int, data: bytes) -> _Segment:
+        inflater = zlib.decompressobj(wbits=31)
+        text = inflater.decompress(self.key.unseal(data, b"index %d" % number) if self.key else data, SEGMENT_BYTES_MAX)
+        line, _, rows = text.partition(b"\n")
+        header = json.loads(line)
+        base, snapshot = _number(header["base"], 1), _number(header["snapshot"])
+        if not inflater.eof or _number(header["number"]) != number or base > number:
+            raise ValueError("invalid segment")
+        if "history" not in header:
+            return _Segment(base, snapshot, rows)
+        if header["history"] != HISTORY_FORMAT:
+            raise self._misconfigured("was written by a later release of volgraph")
+        time, horizon = _number(header["time"], 1), _number(header["horizon"])
+        return _Segment(base, snapshot, rows, time, horizon, tuple(header["records"]))
+
+    # --- reading the history ------------------------------------------------------------------------------------------
+
+    async def rewind(self, as_of: int, top: bytes = b"") -> State:
+        """Give the catalog the rows of the last state up to a time in which nothing at or below `top` was thinned."""
+        chosen = None
+        async for state in paced(self.history.states(top, with_damaged=True)):
+            if state.time > as_of:
+                break
+            chosen = state
+        if chosen is None:
+            raise OSError(errno.ENOENT, f"{self.location} has no state of that time")
+        if chosen.pending == UNKNOWN and not self.damage:
+            self.damage[META] = "a part of the index of that time was lost"
+        await run_steps(self.history.check_out(chosen.time))
+        return chosen._replace(pending=max(chosen.pending, 0))
+
+    def locations(self, row: Row) -> list[str]:
+        """Return the keys that may hold the contents of a row, best first."""
+        catalog = self.catalog
+        keys = [row.key] if catalog.is_intact(row) else []
+        keys += [old_key(row.sha256), catalog.key_with(row.sha256) or ""]
+        keys += [] if catalog.sha256(row.key) else [row.key]
+        keys += self.history.keys_of(row.sha256)
+        return [key for key in dict.fromkeys(keys) if catalog.etag(key) is not None]
+
+    def is_indexed(self, key: str) -> bool:
+        """Return whether the index or its history explains an object."""
+        if self.catalog.sha256(key) or self.history.stray(key):
+            return True
+        if key.startswith(OLD):
+            return self.history.size_of(sha256_in(key)) is not None
+        if (version := self.history.newest_with_key(key)) is None:
+            return False
+        return version.until is None or key.startswith(OTHER) or self.locations(version.row) == [key]
+
+    def unindexed(self) -> Iterator[str]:
+        return (key for key in self.catalog.keys() if not self.is_indexed(key))  # noqa: SIM118
+
+    # --- shortening the history ---------------------------------------------------------------------------------------
+
+    async def prune(self) -> None:
+        """Expire and thin the history. The objects that this frees may be deleted after the next commit."""
+        now, thinned = self.seams.clock.time_ns(), 0
+        if await run_steps(self.history.expire(now - self.keep_ns)):
+            log.info("%s: expiring the versions that have been unused for longer than keep", self.location)
+            self.has_unsaved_history = True
+        async for gap in paced(self.history.thin(now)):
+            if gap is not None:
+                self._add(gap)
+                thinned += 1
+        if thinned:
+            log.info("%s: thinning %d short-lived versions of busy files", self.location, thinned)
+        async for key in paced(self.catalog.retained()):
+            self.catalog.add_garbage(key)
+
+    def add_stray(self, key: str) -> None:
+        if self.keep_ns and not self.history.stray(key):
+            self._add(Stray(key, self.seams.clock.time_ns()))
+
+    def keeps_stray(self, key: str) -> bool:
+        stray = self.history.stray(key)
+        return stray is not None and self.seams.clock.time_ns() < stray.since + self.keep_ns
+
+    def _add(self, record: Record) -> None:
+        self.history.add(record)
+        self.catalog.add_note(_encode_record(record))
+        self.has_unsaved_history = True
 
     # --- writing the index --------------------------------------------------------------------------------------------
 
-    async def commit(self, may_snapshot: bool) -> None:
-        """Write the unsaved rows as new segments. Removals come last, so that a renamed file is never without a row."""
+    async def commit(self, pending: int) -> None:
+        """Write the unsaved rows and history records as new segments. `pending` paths are still to be sent."""
         await self.verify()
-        limit = max(SEGMENTS_BEFORE_SNAPSHOT, self.catalog.row_count // ROWS_PER_SEGMENT_BEFORE_SNAPSHOT)
-        is_snapshot = may_snapshot and (bool(self.damage) or self._last - self._snapshot_end >= limit)
-        first = self._last + 1
-        async for path, _ in paced(self.catalog.rows() if is_snapshot else ()):
-            self.catalog.set_unsaved(path)
-        lines, size = list[bytes](), 0
-        async for line in paced(self._unsaved_lines()):
-            if size > SEGMENT_BYTES:
-                await self._write_segment(lines)
-                lines, size = [], 0
-            lines.append(line)
-            size += len(line)
-        if is_snapshot:  # only its last segment declares the earlier ones unnecessary
-            self._base, self._snapshot_end, self.damage = first, self._last + 1, {}
-        if size or is_snapshot:
-            await self._write_segment(lines)
+        history, latest, batch = self.history, self.history.latest, _Batch()
+        time = history.next_time(max(self.seams.clock.time_ns(), history.horizon + 1))
+        is_new_state = latest is None or latest.pending == UNKNOWN or bool(latest.pending) != bool(pending)
+        self.has_unsaved_history = False
 
-    def _unsaved_lines(self) -> Iterator[bytes]:
-        """Yield the line for each unsaved path. It is empty for one that is left to the second pass."""
-        for with_removals in (False, True):
-            for path in self.catalog.unsaved():
-                row = self.catalog.row(path)
-                if row is not None or with_removals:
+        async def flush(left: int) -> None:
+            if is_new_state:
+                history.add(State(time, left))
+                batch.add_record(_encode_record(State(time, left)))
+            if not self.keep_ns:
+                await run_steps(history.expire(time))
+            await self._write_segment(batch, time)
+
+        async for record in paced(self.catalog.take_notes()):
+            if batch.is_full:
+                await flush(pending + 1)
+            batch.add_record(record)
+        for with_removals in (False, True):  # removals come last, so that a renamed file is never without a row
+            async for path in paced(self.catalog.unsaved()):
+                if batch.is_full:
+                    await flush(pending + 1)
+                if (row := self.catalog.row(path)) is not None or with_removals:
                     self.catalog.set_unsaved(path, False)
-                yield encode_row(path, row) if row is not None or with_removals else b""
+                    is_new_state |= history.set_row(path, row, time)
+                    batch.add_row(encode_row(path, row))
+        await flush(pending)
 
-    async def _write_segment(self, lines: list[bytes]) -> None:
-        number = self._last + 1
-        header = json.dumps({"number": number, "base": self._base, "snapshot": self._snapshot_end}).encode() + b"\n"
+    @property
+    def snapshot_due(self) -> bool:
+        rows = max(self.catalog.row_count, self._snapshot_rows)
+        limit = max(SEGMENTS_BEFORE_SNAPSHOT, rows // ROWS_PER_SEGMENT_BEFORE_SNAPSHOT)
+        return bool(self.damage) or self._last - self._snapshot_end >= limit
+
+    async def snapshot(self) -> None:
+        """Repeat the saved rows and their history, so that the earlier segments become unnecessary."""
+        await self.verify()
+        for key, fault in self.damage.items():
+            log.warning("%s: replacing the index, because of %s: %s", self.location, key, fault)
+        for key in filter(SEGMENT.fullmatch, self._meta) if self.damage else ():
+            self.add_stray(key)
+        first, time, batch, self._snapshot_rows = self._last + 1, self.history.next_time(0), _Batch(), 0
+        async for record in paced(self.history.records()):
+            if batch.is_full:
+                await self._write_segment(batch, time)
+            if isinstance(record, Version) and record.until is None:
+                batch.add_row(encode_row(record.path, record.row, since=record.since))
+            else:
+                batch.add_record(_encode_record(record))
+            self._snapshot_rows += 1
+        self._base, self._snapshot_end, self.damage = first, self._last + 1, {}  # only the last segment declares this
+        await self._write_segment(batch, time)
+
+    async def _write_segment(self, batch: _Batch, time: int) -> None:
+        number, (rows, records) = self._last + 1, batch.take()
+        header = {"number": number, "base": self._base, "snapshot": self._snapshot_end}
+        header |= {"history": HISTORY_FORMAT, "time": time, "horizon": self.history.horizon}
+        first_line = _line(header).removesuffix(b"}\n") + b',"records":[%b]}\n' % b",".join(records)
         deflater = zlib.compressobj(wbits=31)
-        data = b"".join([*[deflater.compress(line) async for line in paced([header, *lines])], deflater.flush()])
-        async with self._lock:
-            try:
-                sealed = self.key.seal(data, b"index %d" % number) if self.key else data
-                self._meta[_segment_key(number)] = await self.target.create(_segment_key(number), sealed)
-            except FileExistsError:
-                raise Outdated from None
+        data = b"".join([*[deflater.compress(line) async for line in paced([first_line, *rows])], deflater.flush()])
+        try:
+            await self._create_both(
+                _segment_key(number), self.key.seal(data, b"index %d" % number) if self.key else data
+            )
+        except FileExistsError:
+            raise Outdated from None
         self._last = number
 
     async def delete_old_segments(self) -> None:
-        if old := [_segment_key(number) for number in self._numbers() if number < self._base]:
+        superseded = (key for key in self._meta if (found := SEGMENT.fullmatch(key)) and int(found[1]) < self._base)
+        if old := [key for key in superseded if not self.keeps_stray(key)]:
             await self.verify()
             async with self._lock:
                 await self.target.delete(old)
@@ -421,5 +704,30 @@ class Store:
                     del self._meta[key]
 
 
-def _segment_key(number: int) -> str:
-    return f"{META}index-{number:012}"
+@attrs.define
+class _Batch:
+    """The rows and the history records for the next segment."""
+
+    _rows: list[bytes] = attrs.field(factory=list)
+    _records: list[bytes] = attrs.field(factory=list)
+    _size: int = 0
+
+    @property
+    def is_full(self) -> bool:
+        return self._size > SEGMENT_BYTES
+
+    def add_row(self, line: bytes) -> None:
+        self._rows.append(line)
+        self._size += len(line)
+
+    def add_record(self, line: bytes) -> None:
+        self._records.append(line.rstrip())
+        self._size += len(line)
+
+    def take(self) -> tuple[list[bytes], list[bytes]]:
+        taken, self._rows, self._records, self._size = (self._rows, self._records), [], [], 0
+        return taken
+
+
+def _owner_checksum(version: object, owner: str, key_record: str) -> int:
+    return zlib.crc32(f"{version} {owner} {key_record}".encode())

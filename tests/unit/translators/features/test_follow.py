@@ -97,7 +97,7 @@ async def test_changes_follow_in_the_background_under_their_own_paths(kind):
 
 
 async def test_the_requests_for_an_idle_volume_a_new_file_and_a_rename():
-    site = Site(delay=1, scan_interval=60)
+    site = Site(delay=1)
     async with site.open() as volume:
         await volume.write_bytes("/first", b"1")
         await anyio.sleep(5)
@@ -109,9 +109,9 @@ async def test_the_requests_for_an_idle_volume_a_new_file_and_a_rename():
             return dict(site.link.requests)
 
         assert await requests(anyio.lowlevel.checkpoint()) == {}
-        assert await requests(volume.write_bytes("/new", b"2")) == {"list": 1, "put": 1, "create": 1}
-        assert await requests(volume.chmod("/new", 0o600)) == {"list": 1, "create": 1}
-        assert await requests(volume.rename("/new", "/moved")) == {"list": 1, "copy": 1, "create": 2, "delete": 1}
+        assert await requests(volume.write_bytes("/new", b"2")) == {"list": 1, "put": 1, "create": 2}
+        assert await requests(volume.chmod("/new", 0o600)) == {"list": 1, "create": 2}
+        assert await requests(volume.rename("/new", "/moved")) == {"list": 1, "copy": 1, "create": 4, "delete": 1}
 
 
 async def test_an_edit_that_keeps_size_and_mtime_is_found_by_the_next_process():
@@ -502,7 +502,8 @@ async def test_an_encrypted_target_without_its_index_is_not_taken_over(key_file)
     async with site.open() as volume:
         await volume.write_bytes("/f", b"x")
         await heal(volume)
-    del site.bucket.objects[segment_key(1)]
+    for key in segment_copies(1):
+        del site.bucket.objects[key]
 
     async with site.open(new_disks()) as new:
         report = await new.admin.restore()
@@ -743,6 +744,10 @@ async def test_an_interrupted_restore_resumes_and_only_then_takes_over():
         assert await tree_of(volume) == expected
 
 
+def segment_copies(number):
+    return segment_key(number), segment_key(number).replace("index", "copy-index")
+
+
 def segment_key(number):
     return f".volgraph/meta/index-{number:012}"
 
@@ -759,7 +764,8 @@ async def test_a_damaged_segment_blocks_only_what_it_held(damage, encrypted, key
             await volume.write_bytes(f"/{name}/f", name.encode())
             await anyio.sleep(5)
             await heal(volume)
-        site.bucket.objects.pop(segment_key(2)) if damage is None else site.bucket.write(segment_key(2), damage)
+        for key in segment_copies(2):
+            site.bucket.objects.pop(key) if damage is None else site.bucket.write(key, damage)
 
         async with site.open(new_disks()) as new:
             report = await new.admin.restore()

@@ -1,0 +1,246 @@
+"""The history of the index: which row each path had at which time, and the rules that shorten it.
+
+The same calls build it when a segment is written and when it is read, so every process arrives at the same history.
+Times are in nanoseconds since the epoch. Nothing here does I/O on the target. A method that returns `Iterator[None]`
+does a little work for each step, so that the caller can yield to the event loop.
+
+| table | contents |
+|---|---|
+| `versions` | every saved row, past or current; one without fields is a gap that thinning has left |
+| `states` | the time of each commit that changed something |
+| `strays` | the objects that no row identifies, and when they were found |
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any, NamedTuple, TypeAlias
+
+from .catalog import PAGE_ROWS, TIME_MAX, Catalog, Row, parse_row
+
+THIN_AFTER_NS = 3600 * 10**9
+"""Every version stays for this long after it was replaced."""
+STABLE_NS = 600 * 10**9
+"""A version that lasted this long is never thinned."""
+GRID_NS = 3600 * 10**9
+"""The state at each multiple of this time is never thinned."""
+UNKNOWN = -1
+"""The `pending` of a state that depends on a lost segment."""
+CURRENT = TIME_MAX
+"""The `until` of a current version in the table."""
+KEYS_MAX = 10
+
+
+class State(NamedTuple):
+    """The index as one commit left it."""
+
+    time: int
+    pending: int
+    """The number of paths that were still to be sent."""
+
+
+class Version(NamedTuple):
+    path: bytes
+    since: int
+    until: int | None
+    """When it was replaced or removed, or None for the current version."""
+    row: Row
+
+
+class Gap(NamedTuple):
+    """A period for which the versions of a file have been thinned."""
+
+    path: bytes
+    since: int
+    until: int
+
+
+class Stray(NamedTuple):
+    """An object that no row identifies. It may be the last copy of a file, so it is kept like an old version."""
+
+    key: str
+    since: int
+
+
+Record: TypeAlias = State | Version | Gap | Stray
+
+
+class History:
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog, self._run, self._one = catalog, catalog.run, catalog.one
+        self.horizon = 0
+        """The versions that ended by this time have expired."""
+        self._thinned_until = 0
+
+    def _ordered(self, order: str, columns: str, table: str, where: str = "1", *values: object) -> Iterator[Any]:
+        """Yield the columns `order` and `columns`, a page at a time. The former must identify a row."""
+        width, after, last = order.count(",") + 1, "1", ()
+        while page := self._run(
+            f"SELECT {order}, {columns} FROM {table} WHERE {after} AND {where} ORDER BY {order} LIMIT {PAGE_ROWS}",
+            (*last, *values),
+        ).fetchall():
+            yield from page
+            after, last = f"({order}) > ({', '.join('?' * width)})", page[-1][:width]
+
+    # --- recording ----------------------------------------------------------------------------------------------------
+
+    def set_row(self, path: bytes, row: Row | None, time: int) -> bool:
+        """Record the current row of a path, or its removal. Return whether a restore would see a difference."""
+        found = self._one("SELECT since, fields FROM versions WHERE path = ? AND until = ?", path, CURRENT)
+        since, old = (found[0], parse_row(found[1])) if found else (time, None)
+        is_same = old.is_same_version(row) if old and row else old is row
+        if old and not is_same:
+            self._run("UPDATE versions SET until = ? WHERE path = ? AND since = ?", (time, path, since))
+        if row is not None:
+            self.add(Version(path, since if is_same else time, None, row))
+        return not is_same
+
+    def add(self, record: Record) -> None:
+        """Add a record. Adding it again, as an interrupted snapshot does, changes nothing."""
+        match record:
+            case State():
+                self._run("REPLACE INTO states VALUES (?, ?)", record)
+            case Stray():
+                self._run("REPLACE INTO strays VALUES (?, ?)", record)
+            case Version(path, since, until, row):
+                values = (path, since, until or CURRENT, row.gfid, row.key, row.sha256, row.size, json.dumps(row))
+                self._run("REPLACE INTO versions VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values)
+                self._catalog.identify(row.key, row.etag, row.sha256, row.size)
+                if until is None:
+                    self.drop_stray(row.key)
+            case Gap():
+                self._add_gap(*record)
+
+    def _add_gap(self, path: bytes, since: int, until: int) -> None:
+        """Adjacent gaps merge, and the state between them goes unless another path changed then."""
+        self._run("DELETE FROM versions WHERE path = ? AND since = ?", (path, since))
+        extend = "UPDATE versions SET until = ? WHERE path = ? AND until = ? AND fields IS NULL"
+        if not self._run(extend, (until, path, since)).rowcount:
+            self._run("INSERT INTO versions (path, since, until) VALUES (?, ?, ?)", (path, since, until))
+        elif not self._one("SELECT 1 FROM versions WHERE since = ? OR until = ?", since, since):
+            self._run("DELETE FROM states WHERE time = ?", (since,))
+
+    def drop_stray(self, key: str) -> None:
+        self._run("DELETE FROM strays WHERE key = ?", (key,))
+
+    def records(self) -> Iterator[Record]:
+        """Yield everything, for a snapshot. The states come last, so that a reader knows of any damage before them."""
+        for path, since, until, fields in self._ordered("path, since", "until, fields", "versions"):
+            yield _version(path, since, until, fields) if fields else Gap(path, since, until)
+        yield from self.strays()
+        yield from map(State._make, self._ordered("time", "pending", "states"))
+
+    # --- expiry and thinning ------------------------------------------------------------------------------------------
+
+    def expire(self, horizon: int) -> Iterator[None]:
+        """Drop what is needed only for times before `horizon`. There is no step unless something is dropped."""
+        self.horizon = max(self.horizon, horizon)
+        versions = "versions WHERE (path, since) IN (SELECT path, since FROM versions WHERE until <= ? LIMIT 100)"
+        states = "states WHERE time IN (SELECT time FROM states WHERE time <= ? ORDER BY time DESC LIMIT 500 OFFSET 1)"
+        for expired in (versions, states):
+            while self._run(f"DELETE FROM {expired}", (self.horizon,)).rowcount:
+                yield
+
+    def thin(self, now: int) -> Iterator[Gap | None]:
+        """Examine each version that has become old enough. Yield the gap that is to replace it, or None."""
+        period = self._thinned_until, now - THIN_AFTER_NS
+        due = self._ordered("until, path", "since, fields", "versions", "until > ? AND until <= ?", *period)
+        for until, path, since, fields in due:
+            is_brief = until - since < STABLE_NS and (since - 1) // GRID_NS == (until - 1) // GRID_NS
+            gap = Gap(path, since, until)
+            yield gap if is_brief and fields and self._is_intermediate(gap, parse_row(fields)) else None
+        self._thinned_until = period[1]
+
+    def _is_intermediate(self, gap: Gap, row: Row) -> bool:
+        """Return whether a version of a file lies between two others, and its object has made way for them."""
+        has_earlier = self._one("SELECT 1 FROM versions WHERE path = ? AND until = ?", gap.path, gap.since)
+        has_later = self._one("SELECT 1 FROM versions WHERE path = ? AND since = ? AND size > 0", gap.path, gap.until)
+        is_in_place = row.key.encode() == gap.path and self._catalog.is_intact(row)  # other paths may rely on it
+        return bool(row.key and has_earlier and has_later and not is_in_place)
+
+    # --- states and versions ------------------------------------------------------------------------------------------
+
+    @property
+    def latest(self) -> State | None:
+        found = self._one("SELECT * FROM states ORDER BY time DESC LIMIT 1")
+        return found and State(*found)
+
+    def next_time(self, now: int) -> int:
+        """Return the time for a new state. Times increase even if the clock is set back."""
+        return max(now, self.latest.time + 1 if self.latest else 1)
+
+    def states(self, top: bytes = b"", with_damaged: bool = False) -> Iterator[State]:
+        """Yield the states, oldest first, in which no file at or below `top` has been thinned."""
+        every_gap = self._ordered("since, path", "until", "versions INDEXED BY versions_gaps", "fields IS NULL")
+        gaps = (Gap(path, since, until) for since, path, until in every_gap if _is_within(path, top))
+        gap, thinned_until = next(gaps, None), 0
+        for time, pending in self._ordered("time", "pending", "states"):
+            while gap is not None and gap.since <= time:
+                gap, thinned_until = next(gaps, None), max(thinned_until, gap.until)
+            if time >= thinned_until and (with_damaged or pending != UNKNOWN):
+                yield State(time, pending)
+
+    def versions(self, path: bytes | None = None) -> Iterator[Version]:
+        """Yield the versions of one path or of all, oldest first. None begins before the oldest state."""
+        oldest = self._one("SELECT min(time) FROM states")[0] or 0
+        where = () if path is None else ("path = ?", path)
+        for each, since, until, fields in self._ordered("path, since", "until, fields", "versions", *where):
+            if fields:
+                yield _version(each, max(since, oldest), until, fields)
+
+    def check_out(self, time: int = CURRENT - 1) -> Iterator[None]:
+        """Replace the catalog's rows with those of a time, by default the present."""
+        yield from self._catalog.forget_rows()
+        columns = "until, gfid, key, fields"
+        for count, (path, since, until, *row) in enumerate(self._ordered("path, since", columns, "versions")):
+            if row[-1] and since <= time < until:
+                self._catalog.row_count += self._run("REPLACE INTO rows VALUES (?, ?, ?, ?)", (path, *row)).rowcount
+            if count % PAGE_ROWS == 0:
+                yield
+
+    # --- what the history needs of the target -------------------------------------------------------------------------
+
+    def newest_with_key(self, key: str) -> Version | None:
+        sql = "SELECT path, since, until, fields FROM versions WHERE key = ? ORDER BY until DESC LIMIT 1"
+        found = self._one(sql, key)
+        return found and _version(*found)
+
+    def size_of(self, sha256: str, past_only: bool = False) -> int | None:
+        """Return the size of some contents, or None if no version has them."""
+        found = self._one("SELECT size FROM versions WHERE sha256 = ? AND until <= ?", sha256, CURRENT - past_only)
+        return None if found is None else int(found[0])
+
+    def has_size(self, size: int, gfid: str | None = None) -> bool:
+        """Return whether a version of one file, or of any, has this size."""
+        if gfid is None:
+            return bool(self._one("SELECT 1 FROM versions WHERE size = ?", size))
+        return bool(self._one("SELECT 1 FROM versions WHERE size = ? AND gfid = ?", size, gfid))
+
+    def keys_of(self, sha256: str) -> list[str]:
+        """Return some existing keys that have had these contents, and are not known to have others now."""
+        sql = """SELECT DISTINCT key FROM versions CROSS JOIN objects USING (key)
+            WHERE versions.sha256 = ? AND coalesce(objects.sha256, versions.sha256) = versions.sha256
+            ORDER BY until DESC LIMIT ?"""
+        return [key for (key,) in self._run(sql, (sha256, KEYS_MAX))]
+
+    def is_being_replaced(self, sha256: str) -> bool:
+        """Return whether a current version with these contents may end with one of the next commits."""
+        sql = """SELECT 1 FROM versions WHERE sha256 = ? AND until = ?
+            AND (path IN (SELECT path FROM todo) OR path IN (SELECT path FROM unsaved))"""
+        return bool(self._one(sql, sha256, CURRENT))
+
+    def strays(self) -> Iterator[Stray]:
+        return map(Stray._make, self._ordered("key", "since", "strays"))
+
+    def stray(self, key: str) -> Stray | None:
+        found = self._one("SELECT * FROM strays WHERE key = ?", key)
+        return found and Stray(*found)
+
+
+def _version(path: bytes, since: int, until: int, fields: str) -> Version:
+    return Version(path, since, None if until == CURRENT else until, parse_row(fields))
+
+
+def _is_within(path: bytes, top: bytes) -> bool:
+    return not top or (path + b"/").startswith(top + b"/")
