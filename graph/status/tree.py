@@ -220,6 +220,8 @@ def row_text(node: NodeStatus, brief: bool = False) -> str:
         facts.append(f"{node.pending} to be healed")
     if node.lag is not None:
         facts.append(f"{node.lag.target} is {lag_text(node.lag)}")
+        if node.lag.history_bytes:
+            facts.append(f"{human(node.lag.history_bytes)} of history")
     if node.latency is not None:
         facts.append(f"{node.latency * 1000:.1f} ms" if node.latency >= LATENCY_SECONDS_MIN else "<0.1 ms")
     if node.size is not None and node.free is not None:
@@ -389,7 +391,10 @@ def _progress_from_json(fields: Fields) -> HealProgress:
 
 
 def _lag_from_json(fields: Fields) -> Lag:
-    amounts = fields.number("seconds") or 0.0, fields.count("bytes") or 0, fields.count("objects") or 0
+    amounts = (
+        fields.number("seconds") or 0.0,
+        *(fields.count(key) or 0 for key in ("bytes", "objects", "history_bytes")),
+    )
     return Lag(fields.get("target", str, ""), fields.get("in_sync", bool, False), *amounts)
 
 

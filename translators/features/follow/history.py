@@ -177,7 +177,7 @@ class History:
         gap, thinned_until = next(gaps, None), 0
         for time, pending in self._ordered("time", "pending", "states"):
             while gap is not None and gap.since <= time:
-                gap, thinned_until = next(gaps, None), max(thinned_until, gap.until)
+                thinned_until, gap = max(thinned_until, gap.until), next(gaps, None)
             if time >= thinned_until and (with_damaged or pending != UNKNOWN):
                 yield State(time, pending)
 
