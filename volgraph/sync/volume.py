@@ -21,6 +21,7 @@ from volgraph.graph.status.tree import NodeStatus
 
 from ..errors import StrPath, Unpicklable
 from ..vfs.file import File
+from ..vfs.file_ops import warn_of_buffer_size
 from ..vfs.portal import Blocking, OtherLoop, Steps, blocking, calling_back, entering, iterating
 from ..volume import Volume
 from .file import BufferedFile, FileSync, Layers, layers_above
@@ -120,6 +121,7 @@ class VolumeSync(Unpicklable, Blocking):
     @overload
     def open(self, path: StrPath, mode: str = "r", permissions: int = 0o666, *, buffering: int) -> BufferedFile: ...
 
+    @warn_of_buffer_size
     def open(
         self,
         path: StrPath,
@@ -140,7 +142,7 @@ class VolumeSync(Unpicklable, Blocking):
         file is created or truncated.
         """
         layers = Layers.of(mode, buffering, encoding, errors, newline)
-        opening = self._wrapped.open(path, layers.mode, permissions)
+        opening = self._wrapped.open(path, layers.mode, permissions=permissions)
         return layers.over(self._opened(lambda: opening))
 
     def _opened(self, opening: Callable[[], Awaitable[File]]) -> FileSync:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import stat as mode_bits
+import warnings
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Self
+from functools import wraps
+from typing import Any, Self, TypeVar, cast
 from weakref import WeakSet
 
 from volgraph.graph import Fd, Gfid, Graph, Loc, Xdata, fail, is_outcome_unknown
@@ -23,6 +26,30 @@ from .resolver import Place, as_bytes, wants_directory
 
 NO_XATTRS: Mapping[str, bytes] = {}
 READ = Mode.parse("rb")
+
+
+OpenMethod = TypeVar("OpenMethod", bound=Callable[..., Any])
+
+
+def warn_of_buffer_size(method: OpenMethod) -> OpenMethod:
+    """Make an `open` method warn if its third positional argument looks like the `buffering` of the builtin `open`."""
+
+    @wraps(method)
+    def open(self: object, *args: Any, **kwargs: Any) -> Any:
+        if len(args) == 3 and isinstance(args[2], int) and not _is_usual_mode(args[2]):
+            message = (
+                f"the third argument of open is the mode of a new file, not a buffer size: "
+                f"write permissions={args[2]:#o} if you mean that"
+            )
+            warnings.warn(message, stacklevel=2)
+        return method(self, *args, **kwargs)
+
+    return cast(OpenMethod, open)
+
+
+def _is_usual_mode(mode: int) -> bool:
+    """Return whether this is the mode of a regular file that its owner can read or write."""
+    return mode & ~0o7777 in (0, stat.S_IFREG) and bool(mode & 0o600)
 
 
 class VolumeFiles(Unpicklable, VolumeEntries):
@@ -93,6 +120,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         finally:
             caller.top.release(fd)
 
+    @warn_of_buffer_size
     def open(self, path: StrPath, mode: str = "rb", permissions: int = 0o666) -> Opening:
         """Open a `File`: `async with vol.open(path, "r+b") as file`, or `file = await vol.open(path)`.
 

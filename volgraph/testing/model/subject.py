@@ -174,7 +174,7 @@ class StackedDirectory:
     async def open(self, slot: int, path: bytes, mode: str, permissions: int) -> None:
         if slot in self.files:
             await self.close(slot)
-        self.files[slot] = await self.volume.open(place(path), mode, permissions)
+        self.files[slot] = await self.volume.open(place(path), mode, permissions=permissions)
 
     def _file(self, slot: int) -> File:
         if slot not in self.files:
