@@ -16,6 +16,8 @@ READY := $(VENV)/ready
 DOCS_READY := $(VENV)/docs-ready
 PYTEST = $(BIN)/python -m pytest -q -rfEs -n $(JOBS)
 PIP := python -m pip --disable-pip-version-check
+# A plain path entry, because type checkers cannot follow an import hook. It needs the symlinks, which an sdist lacks.
+EDITABLE := $(if $(wildcard volgraph/graph/__init__.py),--config-settings editable_mode=compat) -e
 NEWEST := .venv-newest
 OLDEST := .venv-oldest
 TEST_EXTRAS := bucket,cipher,cli,fast,fsspec,test,programs
@@ -154,10 +156,10 @@ $(READY): pyproject.toml pins.txt
 	@$(BIN)/$(PIP) --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV)
 	@sed '/^$(DOCS_PINS)/,$$d' pins.txt >$(VENV)/test-pins.txt
 	@$(BIN)/$(PIP) install -qq --no-deps -r $(VENV)/test-pins.txt
-	@$(BIN)/$(PIP) install -qq --no-index --no-build-isolation -e '.[$(EXTRAS)]'
+	@$(BIN)/$(PIP) install -qq --no-index --no-build-isolation $(EDITABLE) '.[$(EXTRAS)]'
 	@touch $@
 
 $(DOCS_READY): $(READY)
 	@$(BIN)/$(PIP) install -qq --no-deps -r pins.txt
-	@$(BIN)/$(PIP) install -qq --no-index --no-build-isolation -e '.[docs]'
+	@$(BIN)/$(PIP) install -qq --no-index --no-build-isolation $(EDITABLE) '.[docs]'
 	@touch $@
