@@ -5,7 +5,7 @@ import errno
 import attrs
 
 from volgraph import fail, option
-from volgraph.graph.options import size
+from volgraph.graph.options import Converted, size
 from volgraph.translators.base import ChangeHook
 
 
@@ -13,7 +13,7 @@ from volgraph.translators.base import ChangeHook
 class Quota(ChangeHook):
     """Limit the total size of all files. It must see every change, so put it in the server if there are clients."""
 
-    limit: int = option(size(), help="the most bytes that all files may hold")
+    limit: Converted[int] = option(size(), help="the most bytes that all files may hold")
     used: int | None = attrs.field(init=False, default=None)
 
     async def around(self, change, apply):

@@ -207,3 +207,7 @@ __all__ = [
     "wind",
     "write_in_full",
 ]
+
+
+def __dir__() -> list[str]:
+    return sorted(globals().keys() - {"Coming", "Done", "in_doubt", "is_in_doubt"})  # without the retired names

@@ -10,7 +10,7 @@ import linecache
 import sys
 import warnings
 from collections.abc import Collection, Iterator
-from inspect import iscoroutinefunction
+from inspect import iscoroutinefunction, signature
 from types import FunctionType
 from weakref import WeakKeyDictionary
 
@@ -84,6 +84,41 @@ def misspelt_fops(cls: type[Fops]) -> Iterator[tuple[FunctionType, str]]:
 
         for fop in get_close_matches(name, FOPS, n=1, cutoff=SIMILARITY_MIN):
             yield method, f"{cls.__name__}.{name} is not a fop: did you mean {fop}?"
+
+
+# --- ignored hooks ----------------------------------------------------------------------------------------------------
+# These are warnings, because a released plugin may use a hook's name for a method of its own.
+
+_REPORTED_HOOKS: set[tuple[type, str]] = set()
+_CHECKED_PROTOCOLS: set[tuple[type, type]] = set()
+
+
+def warn_of_ignored_hook(cls: type, name: str, method: object, fix: str) -> None:
+    """Warn once per class that a method has the name of a hook, but is not called."""
+    if (cls, name) in _REPORTED_HOOKS:
+        return
+    _REPORTED_HOOKS.add((cls, name))
+    message = f"{cls.__name__}.{name} is ignored: {fix}, or rename it if it is not meant as the hook"
+    code = getattr(getattr(method, "__func__", method), "__code__", None)
+    place = (cls.__module__, 0) if code is None else (code.co_filename, code.co_firstlineno)
+    warnings.warn_explicit(message, UserWarning, *place)
+
+
+def warn_of_undeclared_protocol(cls: type, protocol: type) -> None:
+    """Warn if a plugin, which does not inherit from `protocol`, has all the methods that it requires."""
+    if (cls, protocol) in _CHECKED_PROTOCOLS:
+        return
+    _CHECKED_PROTOCOLS.add((cls, protocol))
+    own = {name: value for each in reversed(plugin_classes(cls)) for name, value in vars(each).items()}
+    required = sorted(getattr(protocol, "__abstractmethods__", ()))
+    if required and all(_same_arity(own.get(name), getattr(protocol, name)) for name in required):
+        warn_of_ignored_hook(cls, required[0], own[required[0]], f"inherit from {protocol.__name__}")
+
+
+def _same_arity(one: object, other: object) -> bool:
+    if not isinstance(one, FunctionType) or not isinstance(other, FunctionType):
+        return False
+    return len(signature(one).parameters) == len(signature(other).parameters)
 
 
 # --- plugin classes and their source ----------------------------------------------------------------------------------

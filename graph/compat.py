@@ -11,6 +11,7 @@ from functools import lru_cache, partial
 from types import FunctionType, MethodType
 from typing import Any, ClassVar
 
+from .class_checks import warn_of_ignored_hook
 from .errors import is_outcome_unknown, outcome_unknown
 from .features import (
     MASKED_BY,
@@ -44,16 +45,24 @@ ADDED_MEMBERS = frozenset((*ADDED_HOOKS, "exclusive", "listens"))
 
 
 def find_hook(node: object, name: str) -> tuple[Callable[[Any], Any], type]:
-    """Return a node's method for one of `ADDED_HOOKS`, and the class that defines it."""
+    """Return a node's method for one of `ADDED_HOOKS`, and the class that defines it. Warn of skipped methods."""
     wanted = (ADDED_HOOKS[name],)
     own = vars(node).get(name)
     if isinstance(own, FunctionType | MethodType | partial) and _parameters(own) == wanted:
         return own, type(node)
+    if callable(own):
+        _warn_of_skipped_hook(type(node), name, own)
     for cls in type(node).__mro__:
         method = vars(cls).get(name)
         if isinstance(method, FunctionType) and _cached_parameters(method)[1:] == wanted:
             return MethodType(method, node), cls
+        if callable(method) or isinstance(method, classmethod):
+            _warn_of_skipped_hook(cls, name, method)
     raise AttributeError(name)
+
+
+def _warn_of_skipped_hook(cls: type, name: str, method: object) -> None:
+    warn_of_ignored_hook(cls, name, method, f"define it as {name}(self, {ADDED_HOOKS[name]})")
 
 
 def _parameters(function: Callable[..., Any]) -> tuple[str, ...]:
@@ -124,6 +133,9 @@ class RetiredHooks:
     bytes_at_once = _RetiredFlag()
     listed_at_once = _RetiredFlag()
 
+    def __dir__(self) -> Iterable[str]:
+        return _without_members(super().__dir__(), RetiredHooks)
+
     @property
     def kept_out(self) -> Mapping[str, str]:
         """The quarantined children by name, each with the reason. `Diagnosable` replaces this."""
@@ -153,6 +165,10 @@ class RetiredHooks:
     def detours(self) -> Mapping[str, Callable[..., Awaitable[Any]]]:
         fops = {name: getattr(self, name) for name in FOPS}
         return {**fops, **find_hook(self, "wrap_fops")[0](fops)}
+
+
+def _without_members(names: Iterable[str], retired: type) -> list[str]:
+    return [name for name in names if name.startswith("_") or name not in vars(retired)]
 
 
 def _overrides(node: object, name: str) -> bool:
@@ -231,3 +247,6 @@ class RetiredOptions:
     has_door = _option("control_socket")
     brief = _option("one_shot")
     patient = _option("wait_for_servers")
+
+    def __dir__(self) -> Iterable[str]:
+        return _without_members(super().__dir__(), RetiredOptions)

@@ -13,7 +13,7 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import FunctionType
-from typing import Any
+from typing import Any, TypeAlias, TypeVar
 
 import attrs
 
@@ -24,6 +24,14 @@ from .translator import Translator, as_node
 METADATA_KEY = "volgraph.option"
 REDACTED = "***"
 """Shown in place of the value of a secret option."""
+
+T = TypeVar("T")
+Converted: TypeAlias = T | Any
+"""The annotation for an option that stores a `T`, but also accepts other forms, such as a `Path` or "1KB".
+
+Type checkers use one annotation for both the attribute and the keyword, and cannot see the converter of `option`. With
+this one they check uses of the attribute as `T`, and leave the argument to the check at run time.
+"""
 
 
 @frozen
@@ -144,6 +152,21 @@ def _declared(cls: type[Translator]) -> Iterator[Option]:
 def is_secret(cls: type[Translator], key: str) -> bool:
     """Return whether a spec key holds a secret. An undeclared key does if it contains `password`."""
     return next((each.secret for each in options_of(cls) if each.matches(key)), "password" in key)
+
+
+def keyword_reprs(node: Translator) -> Iterator[str]:
+    """Yield `keyword=value` for each option or other constructor argument that is neither a default nor a secret."""
+    options = {each.field: each for each in options_of(type(node))}
+    for field in attrs.fields(type(node)):
+        secret = options[field.name].secret if field.name in options else "password" in field.name
+        if secret or not field.init or not field.repr or field.name in ("name", "children"):
+            continue
+        default = field.default
+        if getattr(default, "factory", None) in (dict, list, set):  # other factories may have side effects
+            default = default.factory()
+        value = getattr(node, field.name, default)
+        if (value == default) is not True:  # an array's `==` returns no bool
+            yield f"{field.alias}={field.repr(value) if callable(field.repr) else repr(value)}"
 
 
 def nearest(word: str, known: Sequence[str]) -> str | None:
@@ -291,7 +314,9 @@ def _path(value: str) -> str:
     return value
 
 
-path = OptionType("path", _path, lambda value: _path(str(value)))
+path = OptionType(
+    "path", _path, lambda value: _path(str(os.fspath(value) if isinstance(value, os.PathLike) else value))
+)
 """An absolute path. In a spec file it may also be relative; see `read_text`."""
 
 

@@ -9,12 +9,19 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from enum import Enum
+from reprlib import recursive_repr
 from typing import Any, ClassVar, Protocol, Self, TypeAlias, TypeVar
 
 import attrs
 
 from ._attrs import define, field
-from .class_checks import reject_shadowing_fields, reject_undecorated, remember_source, warn_of_misspelt_fops
+from .class_checks import (
+    reject_shadowing_fields,
+    reject_undecorated,
+    remember_source,
+    warn_of_misspelt_fops,
+    warn_of_undeclared_protocol,
+)
 from .compat import ADDED_MEMBERS, RetiredHooks, find_hook, retired_overrides, with_retired_hooks
 from .features import NO_FEATURES, Features, Resolver, fast_paths, masked_features
 from .fops import Fops
@@ -209,6 +216,17 @@ class Translator(Fops, RetiredHooks):
         remember_source(cls)
         if isinstance(named := vars(cls).get("type_name"), str):
             cls.declared_type = named
+        # attrs generates a repr of all fields, unless the class itself has one.
+        cls.__repr__ = cls.__repr__  # type: ignore[method-assign]
+
+    @recursive_repr()
+    def __repr__(self) -> str:
+        """Return the constructor call, without the arguments that have their default and without secrets."""
+        from .options import keyword_reprs  # deferred: it imports this module
+
+        children = [repr(list(self.children))] if getattr(self, "children", ()) else []
+        arguments = [repr(getattr(self, "name", "")), *children, *keyword_reprs(self)]  # `__init__` may have failed
+        return f"{type(self).__name__}({', '.join(arguments)})"
 
     def __attrs_post_init__(self) -> None:
         """Run at the end of `__init__`. A subclass, decorated or not, may override this to set up its state.
@@ -421,7 +439,10 @@ def cluster_above(node: Translator) -> Translator | None:
 
 def implementation_of(node: Translator, protocol: type[P]) -> P | None:
     """Return the object that implements a protocol of `volgraph.graph.admin` for this very node, or None."""
-    found: P | None = find_hook(node, "implementation")[0](protocol)
+    hook, owner = find_hook(node, "implementation")
+    found: P | None = hook(protocol)
+    if found is None and owner is Translator:
+        warn_of_undeclared_protocol(type(node), protocol)
     return found
 
 

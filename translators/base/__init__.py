@@ -13,10 +13,12 @@ if TYPE_CHECKING:
 __all__ = ["BlockTransform", "Change", "ChangeHook", "Files", "PathStore", "PathTracker"]
 
 
-def __getattr__(name: str) -> object:
-    """Import `PathStore` on first use: it loads storage/memory, which the users of the other classes do not need."""
-    if name != "PathStore":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from .path_store import PathStore
+if not TYPE_CHECKING:  # a type checker would accept any name
 
-    return PathStore
+    def __getattr__(name: str) -> object:
+        """Import `PathStore` on first use: it loads storage/memory, which the other classes do not need."""
+        if name != "PathStore":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from .path_store import PathStore
+
+        return PathStore

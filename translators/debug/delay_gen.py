@@ -8,7 +8,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import attrs
 
 from volgraph.graph import Translator, option
-from volgraph.graph.options import integer, path, percent
+from volgraph.graph.options import Converted, integer, path, percent
 
 from .fop_choice import fop_rates, is_triggered, rates
 
@@ -42,7 +42,7 @@ class DelayGen(Translator):
     enable: Sequence[str] | Mapping[str, float] = option(
         fop_rates, default=(), help="the fops to delay, each as NAME or NAME:PERCENT; by default all"
     )
-    trigger_file: str | None = option(path, default=None, help="delay only while this file exists")
+    trigger_file: Converted[str | None] = option(path, default=None, help="delay only while this file exists")
 
     _rates: dict[str, float] = attrs.field(init=False, repr=False)
 

@@ -9,7 +9,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import attrs
 
 from volgraph.graph import Translator, fail, option
-from volgraph.graph.options import OptionType, boolean, nearest, path, percent
+from volgraph.graph.options import Converted, OptionType, boolean, nearest, path, percent
 
 from .fop_choice import fop_rates, is_triggered, rates, unknown
 
@@ -71,7 +71,7 @@ class ErrorGen(Translator):
         help="the fops to fail, each as NAME or NAME:PERCENT; by default all",
     )
     random_failure: bool = option(boolean, default=False, help="fail random fops instead of evenly spaced ones")
-    trigger_file: str | None = option(path, default=None, help="fail only while this file exists")
+    trigger_file: Converted[str | None] = option(path, default=None, help="fail only while this file exists")
 
     _errno: int | None = attrs.field(init=False, repr=False)
     """None for `short-write`."""

@@ -43,7 +43,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph.admin import Diagnosable
-from volgraph.graph.options import path
+from volgraph.graph.options import Converted, path
 from volgraph.graph.status import Code, Impact, Problem, Remedy, refusal
 from volgraph.translators.base import BlockTransform, Files
 from volgraph.translators.common import encryption
@@ -88,8 +88,12 @@ class Cipher(BlockTransform, Diagnosable, Placed):
     cryptographic review.
     """
 
-    key_file: str | None = option(path, default=None, help="a file with the key, as written by volgraph keygen")
-    passphrase_file: str | None = option(path, default=None, help="instead of key-file: a file with a passphrase")
+    key_file: Converted[str | None] = option(
+        path, default=None, help="a file with the key, as written by volgraph keygen"
+    )
+    passphrase_file: Converted[str | None] = option(
+        path, default=None, help="instead of key-file: a file with a passphrase"
+    )
 
     block_size: ClassVar[int] = encryption.BLOCK_BYTES
     overhead: ClassVar[int] = encryption.OVERHEAD_BYTES

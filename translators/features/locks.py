@@ -8,6 +8,7 @@ import attrs
 
 from volgraph.graph import Translator, children_first, option
 from volgraph.graph import options as kinds
+from volgraph.graph.options import Converted
 
 from ..storage.base import Leaf
 
@@ -29,7 +30,7 @@ class Locks(Translator):
     notify_contention: bool = option(
         kinds.boolean, default=True, help="notify the holder of an inode or entry lock when another client is waiting"
     )
-    notify_contention_delay: float = option(
+    notify_contention_delay: Converted[float] = option(
         kinds.duration(0, 60), default=5.0, help="the minimum interval between notifications for one lock"
     )
 

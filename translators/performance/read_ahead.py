@@ -33,7 +33,7 @@ from volgraph.graph import (
     ReplyFuture,
     option,
 )
-from volgraph.graph.options import size
+from volgraph.graph.options import Converted, size
 
 from .pass_through import OptIn
 
@@ -77,7 +77,7 @@ class ReadAhead(OptIn):
     leaves up to `window` bytes outdated. The end of a file is never cached, and reads with O_DIRECT are not affected.
     """
 
-    window: int = option(
+    window: Converted[int] = option(
         size(low=PAGE_BYTES, high=1 << 30), default=8 << 20, help="the most bytes to prefetch for one open file"
     )
 

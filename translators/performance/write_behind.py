@@ -34,7 +34,7 @@ from volgraph.graph import (
     option,
     write_in_full,
 )
-from volgraph.graph.options import size
+from volgraph.graph.options import Converted, size
 
 from .pass_through import OptIn
 
@@ -108,7 +108,9 @@ class WriteBehind(OptIn):
     mirror or a cipher no write is deferred.
     """
 
-    window: int = option(size(low=4096, high=1 << 30), default=8 << 20, help="the most bytes that may be pending")
+    window: Converted[int] = option(
+        size(low=4096, high=1 << 30), default=8 << 20, help="the most bytes that may be pending"
+    )
 
     _pending: list[_Write] = attrs.field(init=False, factory=list, repr=False)
     """In the order of their acknowledgement."""

@@ -37,6 +37,7 @@ from volgraph.graph import (
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import Diagnosable
 from volgraph.graph.graph import inherited_fops
+from volgraph.graph.options import Converted
 from volgraph.graph.render import options_set
 from volgraph.graph.status import Impact, Problem, Remedy, remedies_of
 from volgraph.volspec import Option, Spec, SpecError, Volume, Word, parse
@@ -149,7 +150,7 @@ class SpecWatch(Exchange, Diagnosable):
     remote_host: str = option(kinds.address, help="the host that runs glusterd")
     remote_port: int = option(kinds.integer(1, 65535), default=handshake.PORT, help="the port of glusterd")
     volfile_id: str = option(kinds.text, help="the name of the volume")
-    bricks: tuple[str, ...] = option(kinds.words(), help="the names of the bricks in the spec")
+    bricks: Converted[tuple[str, ...]] = option(kinds.words(), help="the names of the bricks in the spec")
 
     has_other_users: ClassVar[bool] = True
 

@@ -25,8 +25,10 @@ _HOMES = {
 __all__ = ["Choose", "Copy", "CopyCount", "LocalTree", "OnError", "Progress", "Tree", "VolumeTree"]
 
 
-def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
-        raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
-    value = globals()[name] = getattr(import_module(_HOMES[name], __name__), name)
-    return value
+if not TYPE_CHECKING:  # a type checker would accept any name
+
+    def __getattr__(name: str) -> Any:
+        if name not in _HOMES:
+            raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
+        value = globals()[name] = getattr(import_module(_HOMES[name], __name__), name)
+        return value

@@ -190,6 +190,7 @@ def with_own(name, kind):
     return type("Own", (Translator,), members[kind])
 
 
+@pytest.mark.filterwarnings(r"ignore:Own\.\w+ is ignored")
 @pytest.mark.parametrize("name", ADDED)
 @pytest.mark.parametrize(
     "kind", ["option", "slotless option", "method", "method without arguments", "property", "attribute"]

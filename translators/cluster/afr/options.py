@@ -13,6 +13,7 @@ from volgraph.graph import Capability, Translator, all_capabilities, children_fi
 from volgraph.graph import options as kinds
 from volgraph.graph._attrs import frozen
 from volgraph.graph.healing import RULE_FORMS
+from volgraph.graph.options import Converted
 from volgraph.graph.registry import USE_GLUSTERFS
 from volgraph.translators.common.cluster import fits, pattern_warning
 
@@ -138,7 +139,7 @@ class AfrSettings(Translator):
         " is on a GlusterFS server, whose healer would resurrect removed entries if a brick went down with the"
         " directory locked",
     )
-    post_op_delay: float = option(
+    post_op_delay: Converted[float] = option(
         kinds.duration(low=0),
         default=1.0,
         key="post-op-delay-secs",
@@ -154,7 +155,7 @@ class AfrSettings(Translator):
     ensure_durability: bool = option(
         kinds.boolean, default=True, help="fsync overwritten data before clearing the dirty flag"
     )
-    laggard_timeout: float = option(
+    laggard_timeout: Converted[float] = option(
         kinds.duration(low=0),
         default=0.0,
         help="how long to wait for a replica after a quorum has replied; 0 waits indefinitely. A late replica is"
@@ -164,7 +165,7 @@ class AfrSettings(Translator):
     self_heal_daemon: bool = option(
         kinds.boolean, default=True, help="heal in the background as soon as a replica comes back online"
     )
-    pending_names: tuple[str, ...] = option(
+    pending_names: Converted[tuple[str, ...]] = option(
         kinds.words(),
         default=(),
         key="afr-pending-xattr",

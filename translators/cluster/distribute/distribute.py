@@ -57,6 +57,7 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.features import Features, HintedLoc
+from volgraph.graph.options import Converted
 from volgraph.graph.translator import FopTable
 from volgraph.graph.xdata import MISSED_KEY, PARTIAL_JOURNAL_KEY
 from volgraph.translators.common.cluster import reply_of_all, total_space
@@ -150,7 +151,7 @@ class Distribute(Translator, Placed):
     extra_names: str = option(
         pattern, default=NO_PATTERN, key="extra-hash-regex", help="like `rsync-hash-regex`, and tried before it"
     )
-    kept_free: kinds.Share = option(
+    kept_free: Converted[kinds.Share] = option(
         kinds.share,
         default=kinds.Share(percent=10),
         key="min-free-disk",
@@ -162,7 +163,7 @@ class Distribute(Translator, Placed):
         key="weighted-rebalance",
         help="in new directories, give larger children larger hash ranges",
     )
-    leaving: tuple[str, ...] = option(
+    leaving: Converted[tuple[str, ...]] = option(
         kinds.words(), default=(), key="decommissioned-bricks", help="children that get no files in new directories"
     )
 

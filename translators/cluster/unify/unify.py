@@ -47,6 +47,7 @@ from volgraph.graph import (
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import MigrationProgress, MigrationReport
 from volgraph.graph.features import Features, PathQuery, Resolved, features_of, unresolved
+from volgraph.graph.options import Converted
 from volgraph.graph.status import Impact, one_line
 from volgraph.graph.translator import as_node
 from volgraph.graph.xdata import HOLDER_KEY, SUSPECT_KEY
@@ -135,7 +136,7 @@ class Unify(FileOps):
         default="free",
         help="the placement policy for new files, or an entry point in the group `volgraph.schedulers`",
     )
-    local: tuple[str, ...] = option(
+    local: Converted[tuple[str, ...]] = option(
         kinds.words(),
         default=(),
         key="nufa.local-volume-name",
@@ -152,7 +153,7 @@ class Unify(FileOps):
         default="on",
         help="on lookup, create the directories that a child lacks",
     )
-    read_only_subvolumes: tuple[str, ...] = option(
+    read_only_subvolumes: Converted[tuple[str, ...]] = option(
         kinds.words(),
         default=(),
         key="rr.read-only-subvolumes",

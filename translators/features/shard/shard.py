@@ -63,6 +63,7 @@ from volgraph.graph import options as kinds
 from volgraph.graph.features import MESSAGE_BYTES, Features, HintedLoc, lookup_path
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.helpers import read_in_full
+from volgraph.graph.options import Converted
 from volgraph.graph.xdata import APPEND_KEY, CONTENT_KEY, DRIFT_KEY
 from volgraph.translators.storage.base import check_offset
 
@@ -126,7 +127,9 @@ class Shard(Translator, Placed):
     `fallocate` with FALLOC_FL_KEEP_SIZE fails with EOPNOTSUPP if it needs blocks beyond the end of the file.
     """
 
-    shard_block_size: int = option(kinds.size(low=UNIT), default=64 << 20, help="the block size of new files")
+    shard_block_size: Converted[int] = option(
+        kinds.size(low=UNIT), default=64 << 20, help="the block size of new files"
+    )
 
     ignored_options = frozenset(("shard-lru-limit", "shard-deletion-rate"))
     """Large writes are preferred, because each extending write costs several round trips to update the size."""

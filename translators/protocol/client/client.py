@@ -62,6 +62,7 @@ from volgraph.graph.features import (
     lookup_components,
     unresolved,
 )
+from volgraph.graph.options import Converted
 from volgraph.graph.placement import Outline
 from volgraph.graph.runtime.seams import monotonic_here
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of
@@ -166,19 +167,19 @@ class Client(Translator, Remote, Diagnosable, LockKeeper):
         default=None,
         help="the port for hosts that specify none; by default the port mapper is queried",
     )
-    ping_timeout: float = option(
+    ping_timeout: Converted[float] = option(
         kinds.duration(0, 1013),
         default=10.0,
         aliases=("transport-timeout",),
         help="how long the server may be silent while calls are in flight before it is considered dead; 0: no limit."
         " For a minute after such a timeout, the user's other processes wait only one second when they open the volume",
     )
-    frame_timeout: float = option(
+    frame_timeout: Converted[float] = option(
         kinds.duration(0, 86400),
         default=1800.0,
         help="the timeout of one call, except for blocking locks; 0: no limit",
     )
-    reconnect_interval: float = option(
+    reconnect_interval: Converted[float] = option(
         kinds.duration(0.001), default=3.0, help="the interval between connection attempts"
     )
     username: str | None = option(kinds.text, default=None, help="the user name, for servers that require a login")
@@ -191,19 +192,19 @@ class Client(Translator, Remote, Diagnosable, LockKeeper):
         kinds.one_of("tcp", "socket", "tcp/client"), default="tcp", help="the only transport is TCP"
     )
     ssl_enabled: bool = option(kinds.boolean, default=False, key="transport.socket.ssl-enabled", help="require TLS")
-    ssl_own_cert: str = option(
+    ssl_own_cert: Converted[str] = option(
         kinds.path,
         default=OWN_CERT,
         key="transport.socket.ssl-own-cert",
         help="the certificate to present to the peer",
     )
-    ssl_private_key: str = option(
+    ssl_private_key: Converted[str] = option(
         kinds.path,
         default=PRIVATE_KEY,
         key="transport.socket.ssl-private-key",
         help="the private key of that certificate",
     )
-    ssl_ca_list: str = option(
+    ssl_ca_list: Converted[str] = option(
         kinds.path,
         default=CA_LIST,
         key="transport.socket.ssl-ca-list",

@@ -32,6 +32,7 @@ from volgraph.graph import (
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import Listening
 from volgraph.graph.net.base import Connection, Listener, Receiver, Resolver
+from volgraph.graph.options import Converted
 from volgraph.graph.redaction import secret_options
 from volgraph.translators.base.exchange import Frontend
 from volgraph.volspec import SpecError, parse
@@ -157,15 +158,15 @@ class Server(Translator, Listening, Frontend):
     rpc_auth_allow_insecure: bool = option(
         kinds.boolean, default=True, help="admit clients from allowed addresses even on ports above 1023"
     )
-    record_size_max: int = option(
+    record_size_max: Converted[int] = option(
         kinds.size(64 * 1024, 1 << 30), default=RECORD_BYTES_MAX, help="the maximum size of a message from a client"
     )
-    lock_grace: float = option(
+    lock_grace: Converted[float] = option(
         kinds.duration(0, 86400),
         default=90.0,
         help="how long a silent client that holds an fcntl lock keeps the locks that others want; 0: no limit",
     )
-    volume_filename: str | None = option(
+    volume_filename: Converted[str | None] = option(
         kinds.path,
         default=None,
         aliases=("client-volume-filename",),
@@ -178,19 +179,19 @@ class Server(Translator, Listening, Frontend):
         kinds.one_of("tcp", "socket", "tcp/server"), default="tcp", help="the only transport is TCP"
     )
     ssl_enabled: bool = option(kinds.boolean, default=False, key="transport.socket.ssl-enabled", help="require TLS")
-    ssl_own_cert: str = option(
+    ssl_own_cert: Converted[str] = option(
         kinds.path,
         default=OWN_CERT,
         key="transport.socket.ssl-own-cert",
         help="the certificate to present to the peer",
     )
-    ssl_private_key: str = option(
+    ssl_private_key: Converted[str] = option(
         kinds.path,
         default=PRIVATE_KEY,
         key="transport.socket.ssl-private-key",
         help="the private key of that certificate",
     )
-    ssl_ca_list: str = option(
+    ssl_ca_list: Converted[str] = option(
         kinds.path,
         default=CA_LIST,
         key="transport.socket.ssl-ca-list",

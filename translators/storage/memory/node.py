@@ -33,7 +33,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.admin import Diagnosable
-from volgraph.graph.options import size
+from volgraph.graph.options import Converted, size
 from volgraph.graph.status import Code, Impact, Problem
 from volgraph.graph.translator import FopTable
 from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, SUSPECT_KEY
@@ -59,7 +59,7 @@ class OpenFile:
 class MemoryNode(Leaf, Diagnosable):
     """The base class of `Memory`, which adds the fops."""
 
-    size_limit: int = option(
+    size_limit: Converted[int] = option(
         size(low=PAGE), default=4 << 30, help="the space for file contents; writes beyond it fail with ENOSPC"
     )
 

@@ -32,7 +32,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph.admin import Diagnosable, LocalDisk
-from volgraph.graph.options import Share, boolean, duration, one_of, path, uuid
+from volgraph.graph.options import Converted, Share, boolean, duration, one_of, path, uuid
 from volgraph.graph.running import RunningChanges
 from volgraph.graph.runtime.mounts import is_unplugged, may_hang
 from volgraph.graph.runtime.syscalls import Disk
@@ -95,7 +95,7 @@ IGNORED_OPTIONS = frozenset(
 class PosixSettings(Leaf):
     """The options of `Posix`."""
 
-    directory: str = option(path, help="the brick's directory, which nothing else should use")
+    directory: Converted[str] = option(path, help="the brick's directory, which nothing else should use")
     metadata: str = option(
         one_of("auto", "xattr", "sidecar"),
         default="auto",
@@ -103,7 +103,7 @@ class PosixSettings(Leaf):
         " database, which does not need root; auto: the brick's existing mode, or for a new brick one that works for"
         " the directory's owner",
     )
-    reserve: Share = option(
+    reserve: Converted[Share] = option(
         percent_or_size,
         default=Share(percent=1.0),
         help="the space to keep free, as a percentage or a size; below it, changes that need space fail with ENOSPC,"
@@ -122,17 +122,17 @@ class PosixSettings(Leaf):
         " dedicated thread, for network file systems, which may hang; auto: worker on NFS, CIFS, FUSE and the like,"
         " otherwise inline",
     )
-    io_timeout: float = option(
+    io_timeout: Converted[float] = option(
         duration(0.01),
         default=30.0,
         help="with io-mode worker, the timeout of a system call, after which the brick goes down",
     )
-    health_check_interval: float = option(
+    health_check_interval: Converted[float] = option(
         duration(0),
         default=30.0,
         help="the interval between checks that the disk can be written and read; 0: check only while the brick is down",
     )
-    health_check_timeout: float = option(
+    health_check_timeout: Converted[float] = option(
         duration(0), default=20.0, help="the timeout of a health check, after which the brick goes down; 0: no limit"
     )
     ctime: bool = option(
