@@ -266,6 +266,9 @@ class Graph(RetiredOptions):
                 raise fail(errno.EBUSY, f"{node.name} already belongs to a graph; a Translator can be opened only once")
         self._connect()
 
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.top!r})"
+
     def _init_like(self, other: Graph) -> None:
         """Initialize a subclass with the nodes and settings of a graph that has not started, but with its own tasks."""
         for each in attrs.fields(Graph):

@@ -121,7 +121,7 @@ def option(
         default=attrs.Factory(dict) if family and default is attrs.NOTHING else default,
         converter=attrs.Converter(convert),  # otherwise attrs inspects the function again for each subclass
         kw_only=True,
-        repr=not secret,
+        repr=not secret and "password" not in key,
         metadata={METADATA_KEY: (type, key, tuple(aliases), default, help, secret)},
     )
 
@@ -152,21 +152,6 @@ def _declared(cls: type[Translator]) -> Iterator[Option]:
 def is_secret(cls: type[Translator], key: str) -> bool:
     """Return whether a spec key holds a secret. An undeclared key does if it contains `password`."""
     return next((each.secret for each in options_of(cls) if each.matches(key)), "password" in key)
-
-
-def keyword_reprs(node: Translator) -> Iterator[str]:
-    """Yield `keyword=value` for each option or other constructor argument that is neither a default nor a secret."""
-    options = {each.field: each for each in options_of(type(node))}
-    for field in attrs.fields(type(node)):
-        secret = options[field.name].secret if field.name in options else "password" in field.name
-        if secret or not field.init or not field.repr or field.name in ("name", "children"):
-            continue
-        default = field.default
-        if getattr(default, "factory", None) in (dict, list, set):  # other factories may have side effects
-            default = default.factory()
-        value = getattr(node, field.name, default)
-        if (value == default) is not True:  # an array's `==` returns no bool
-            yield f"{field.alias}={field.repr(value) if callable(field.repr) else repr(value)}"
 
 
 def nearest(word: str, known: Sequence[str]) -> str | None:

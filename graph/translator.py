@@ -7,7 +7,7 @@ availability to each other through events. `Translator.notify` is synchronous.
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from reprlib import recursive_repr
 from typing import Any, ClassVar, Protocol, Self, TypeAlias, TypeVar
@@ -127,6 +127,19 @@ def _validate_name(node: Any, attribute: Any, name: Any) -> None:
         raise TypeError(f"the first argument of {kind} is its name: {kind}('some-name', ...)")
 
 
+def _keyword_reprs(node: Translator) -> Iterator[str]:
+    """Yield `keyword=value` for each option or other constructor argument that is neither a default nor a secret."""
+    for each in attrs.fields(type(node)):
+        if not each.init or not each.repr or "password" in each.name or each.name in ("name", "children"):
+            continue
+        default = each.default
+        if getattr(default, "factory", None) in (dict, list, set):  # other factories may have side effects
+            default = default.factory()
+        value = getattr(node, each.name, default)
+        if (value == default) is not True:  # an array's `==` returns no bool
+            yield f"{each.alias}={each.repr(value) if callable(each.repr) else repr(value)}"
+
+
 @define
 class _FeatureSource:
     """How the features of one node are determined. It is derived from the node's class on first use."""
@@ -222,10 +235,8 @@ class Translator(Fops, RetiredHooks):
     @recursive_repr()
     def __repr__(self) -> str:
         """Return the constructor call, without the arguments that have their default and without secrets."""
-        from .options import keyword_reprs  # deferred: it imports this module
-
         children = [repr(list(self.children))] if getattr(self, "children", ()) else []
-        arguments = [repr(getattr(self, "name", "")), *children, *keyword_reprs(self)]  # `__init__` may have failed
+        arguments = [repr(getattr(self, "name", "")), *children, *_keyword_reprs(self)]  # `__init__` may have failed
         return f"{type(self).__name__}({', '.join(arguments)})"
 
     def __attrs_post_init__(self) -> None:

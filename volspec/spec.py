@@ -20,7 +20,7 @@ class Spec:
     Two specs are equal if they have the same volumes in the same order and the same top, regardless of their source.
     """
 
-    volumes: dict[str, Volume]
+    volumes: dict[str, Volume] = attrs.field(repr=lambda volumes: repr(list(volumes)))  # options may hold secrets
     top: str = attrs.field(default=attrs.Factory(lambda self: next(reversed(self.volumes)), takes_self=True))
     filename: str = "<python>"
     source: Source | None = attrs.field(default=None, repr=False)

@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from volgraph import Graph, Translator, option
+from volgraph import Graph, Translator, link, option, parse
 from volgraph.graph.options import text
 from volgraph.translators import Afr, Client, Memory, Posix, Server, Unify
 
@@ -38,6 +38,16 @@ def test_repr_omits_secrets():
 
     assert "username='me'" in repr(server)
     assert "hunter2" not in repr(server) + repr(Graph(server))
+
+
+def test_reprs_of_a_spec_and_its_graph_omit_secrets():
+    spec = parse(
+        "volume a\n type storage/memory\nend-volume\n"
+        "volume top\n type my/plugin\n option token hunter2\n subvolumes a\nend-volume\n"
+    )
+
+    assert "hunter2" not in repr(spec)
+    assert repr(link(spec, types={"my/plugin": Plugin})) == "Graph(Plugin('top', [Memory('a')]))"
 
 
 def test_plugin_keeps_its_own_repr():
