@@ -1,4 +1,7 @@
-"""The sdist has the manual and the examples. The wheel has neither, so no message may refer to them."""
+"""The sdist has the manual and the examples. The wheel has neither, so no message may refer to them.
+
+Type checkers understand the installed wheel.
+"""
 
 import ast
 import inspect
@@ -6,13 +9,16 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tarfile
+import venv
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
 from volgraph import translators
 
@@ -59,6 +65,36 @@ def test_the_sdist_has_the_manual_and_builds_a_wheel_that_does_not_refer_to_it(t
             text = text.replace("README.md", "") if name in WRITE_A_README else text
             mentions += [(name, found) for found in REPOSITORY_FILE.findall(text)]
     assert mentions == []
+
+
+MISSPELLED = [
+    "from volgraph import opne_sync",
+    "from volgraph.graph import Tranlsator",
+    "from volgraph.translators import Possix",
+    "from volgraph.translators.base import PathStroe",
+]
+
+
+def test_mypy_accepts_the_readme_and_rejects_misspelled_imports_of_the_wheel(tmp_path: Path) -> None:
+    shutil.copytree(ROOT, tmp_path / "checkout", symlinks=True, ignore=UNTRACKED)
+    venv.create(tmp_path / "venv", symlinks=True)
+    (packages,) = (tmp_path / "venv").glob("lib/*/site-packages")
+    shutil.unpack_archive(build("wheel", tmp_path / "checkout"), packages, "zip")
+    (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))  # its own .pth files are not read
+    project = tmp_path / "project"
+    project.mkdir()
+    examples = [text for language, text in code_blocks("README.md") if language == "python"]
+    for text in examples:
+        (project / re.match(r"# (\w+\.py)", text)[1]).write_text(text)
+    (project / "misspelled.py").write_text("\n".join(MISSPELLED))
+
+    options = ["--strict", "--allow-untyped-defs", "--allow-untyped-calls", "--cache-dir=/dev/null"]
+    command = [sys.executable, "-m", "mypy", *options, "--python-executable", tmp_path / "venv/bin/python", "."]
+    done = subprocess.run(command, cwd=project, capture_output=True, text=True)
+
+    errors = re.findall(r"^(\S+): error: .*\[(\S+)\]$", done.stdout, re.MULTILINE)
+    assert examples
+    assert errors == [(f"misspelled.py:{n}", "attr-defined") for n, _ in enumerate(MISSPELLED, 1)], done
 
 
 @pytest.mark.parametrize("name", translators.__all__)
