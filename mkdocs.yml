@@ -52,11 +52,13 @@ nav:
           - reference/api/types.md
           - reference/api/admin.md
           - reference/api/testing.md
+          - reference/api/retired.md
       - Interfaces:
           - reference/commands.md
           - reference/specs.md
           - reference/options.md
           - reference/fops.md
+          - reference/fields.md
           - reference/contracts.md
           - reference/glusterfs-differences.md
       - Translators:

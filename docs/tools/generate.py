@@ -1,4 +1,4 @@
-"""Write the reference pages that derive from the code: commands, fops, contracts and translators.
+"""Write the reference pages that derive from the code: commands, fops, fields, contracts and translators.
 
 Run it with `make reference`. The pages are committed, so that they can be read and linked without building the site.
 """
@@ -10,11 +10,13 @@ import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
+import attrs
+
 from volgraph.cli import COMMAND_ALIASES, COMMANDS
 from volgraph.cli import pages as translator_pages
 from volgraph.cli.completion import parsers
 from volgraph.cli.pages import GENERATED, cell
-from volgraph.graph import FOPS, FopKind, fops
+from volgraph.graph import FOPS, FopKind, fops, replies, types
 from volgraph.testing.conformance import catalog
 
 REFERENCE = Path(__file__).parents[1] / "reference"
@@ -159,7 +161,7 @@ FOPS_INTRODUCTION = """\
 # Fops
 
 A *fop* (file operation) is a method of every translator. This page lists those of [graph/fops.py](../../graph/fops.py)
-by their `FopKind`. Their [argument and reply types](api/types.md) are exported by `volgraph.graph`.
+by their `FopKind`. Their [argument and reply types](fields.md) are exported by `volgraph.graph`.
 """
 
 FOP_HEADINGS = {
@@ -209,6 +211,49 @@ def fops_page() -> Iterator[str]:
         yield f"## {FOP_HEADINGS[kind]}\n"
         for name in names:
             yield from fop_section(name)
+
+
+# --- fields -----------------------------------------------------------------------------------------------------------
+
+FIELDS_INTRODUCTION = """\
+# Fields of arguments and replies
+
+`volgraph.graph` exports these types of the [fops](fops.md). The fields are in the order of the constructor's arguments.
+Copy a record with `attrs.evolve(reply, post=iatt)`, and an `Iatt` with `iatt.replaced(size=0)`.
+"""
+
+ARGUMENT_TYPES = (types.Call, types.Loc, types.Fd, types.Iatt, types.NewAttributes, types.Flock)
+
+
+def default_of(field: attrs.Attribute) -> str:
+    if field.default is attrs.NOTHING:
+        return "required"
+    value = field.default.factory() if isinstance(field.default, attrs.Factory) else field.default
+    return "`NULL_GFID`" if value is types.NULL_GFID else f"`{value!r}`"
+
+
+def record_section(cls: type) -> Iterator[str]:
+    yield f"### {cls.__name__}\n"
+    yield inspect.getdoc(cls) + "\n"
+    rows = [
+        (f"`{each.name}`", f"`{each.type}`".replace(" | ", "` or `"), default_of(each)) for each in attrs.fields(cls)
+    ]
+    yield table(("Field", "Type", "Default"), rows)
+    if properties := [f"`{name}`" for name, each in vars(cls).items() if isinstance(each, property)]:
+        yield prose(f"**Properties:** {', '.join(properties)}.")
+    if names := [name for name in FOPS if fop_signature(name).endswith(f"-> {cls.__name__}")]:
+        yield prose(f"**Returned by:** {', '.join(f'[{name}](fops.md#{name})' for name in names)}.")
+
+
+def fields_page() -> Iterator[str]:
+    yield FIELDS_INTRODUCTION
+    yield "## Arguments\n"
+    for cls in ARGUMENT_TYPES:
+        yield from record_section(cls)
+    yield "## Replies\n"
+    for _, cls in inspect.getmembers(replies, inspect.isclass):
+        if cls.__module__ == replies.__name__:
+            yield from record_section(cls)
 
 
 # --- contracts --------------------------------------------------------------------------------------------------------
@@ -265,7 +310,12 @@ def contracts_page() -> Iterator[str]:
 
 def pages() -> dict[str, str]:
     """Return the text of every generated page, by its path below `REFERENCE`."""
-    own = {"commands.md": commands_page(), "fops.md": fops_page(), "contracts.md": contracts_page()}
+    own = {
+        "commands.md": commands_page(),
+        "fops.md": fops_page(),
+        "fields.md": fields_page(),
+        "contracts.md": contracts_page(),
+    }
     return {
         **{name: GENERATED + "\n".join(parts) for name, parts in own.items()},
         **{f"translators/{name}": text for name, text in translator_pages.pages().items()},

@@ -16,7 +16,7 @@ from volgraph import Translator, link, parse, translators
 from volgraph.cli import COMMANDS
 from volgraph.cli.pages import GENERATED, by_class, example_of, home_of, pages
 from volgraph.command import main
-from volgraph.graph import FOPS, Types, options_of
+from volgraph.graph import FOPS, Types, options_of, replies
 from volgraph.testing.conformance import contracts
 
 REFERENCE = ROOT / "docs/reference"
@@ -67,7 +67,7 @@ def documented() -> dict[str, list[object]]:
         for path in re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE):
             module, _, name = path.rpartition(".")
             found.setdefault(name, []).append(getattr(import_module(module), name))
-    for name, alias in re.findall(r"^\| `(\w+)` \| `(\w+)` \|$", read("api.md"), re.MULTILINE):
+    for name, alias in re.findall(r"^\| `(\w+)` \| `(\w+)` \|$", read("api/retired.md"), re.MULTILINE):
         found[alias] = found[name]
     return found
 
@@ -80,6 +80,24 @@ def test_every_exported_name_is_listed_and_has_a_docstring(module: str) -> None:
     assert names
     assert [name for name, each in names.items() if each not in listed.get(name, [])] == []
     assert [name for name, each in definitions.items() if not each.__doc__] == []
+
+
+@pytest.mark.parametrize("name", ["volgraph", "volgraph.graph"])
+def test_retired_names_are_omitted_from_dir_and_the_main_pages(name: str) -> None:
+    module = import_module(name)
+    retired = set(re.findall(r"^(?::::.*\.|\| `\w+` \| `)(\w+)", read("api/retired.md"), re.MULTILINE))
+    main_pages = "".join(page.read_text() for page in (REFERENCE / "api").iterdir() if page.name != "retired.md")
+
+    assert set(module.__all__) - set(dir(module)) == retired & set(module.__all__) != set()
+    assert retired.isdisjoint(re.findall(r"^:::.*\.(\w+)", main_pages, re.MULTILINE))
+
+
+def test_reply_of_every_fop_is_listed_with_its_fields() -> None:
+    for name in FOPS:
+        reply = re.search(r"-> (\w+)", section("fops.md", name))[1]
+        listed = re.findall(r"^\| `(\w+)`", section("fields.md", reply), re.MULTILINE)
+
+        assert set(inspect.signature(getattr(replies, reply)).parameters) <= set(listed)
 
 
 # --- fops, commands and contracts -------------------------------------------------------------------------------------

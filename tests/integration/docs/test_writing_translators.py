@@ -7,14 +7,15 @@ from types import ModuleType
 import anyio
 import pytest
 
+import volgraph
 from examples import quota
 from tests.support.commands import command
 from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
 from volgraph import testing
-from volgraph.graph import ROOT_LOC, Call, Graph, State
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Assumption, Call, Graph, Loc, State
 from volgraph.graph.features import MASKED_BY
-from volgraph.translators import Memory
+from volgraph.translators import Client, Memory, Server
 
 PAGE = ROOT / "docs/guide/writing-translators.md"
 
@@ -92,3 +93,34 @@ def test_the_table_of_features_names_the_fops_that_mask_each(feature):
     (row,) = (line for line in PAGE.read_text().splitlines() if line.startswith("| `") and f"`{feature}`" in line)
 
     assert row.endswith(f"| {', '.join(f'`{fop}`' for fop in MASKED_BY[feature])} |")
+
+
+def test_placement_example_is_reported_and_every_assumption_is_listed(capsys):
+    exec(program("class NoCase"), {})
+
+    assert capsys.readouterr().out in blocks("text")
+    assert [each.name for each in Assumption if f"| `{each.name}` |" not in PAGE.read_text()] == []
+
+
+def test_cache_example_drops_only_what_another_client_changed():
+    names = {}
+    exec(program("class Cache"), names)
+    first, second = (Client(name, remote_host="server", remote_port=1, remote_subvolume="brick") for name in "ab")
+    server = Server("server", [Memory("brick")], listen_port=1, auth={"brick": "*"})
+    cache = names["Cache"]("cache", [first])
+
+    async def main():
+        network = testing.SimNetwork(0)
+        async with (
+            Graph(server, testing.simulated(0, "server", network)),
+            volgraph.open(cache, seams=testing.simulated(0, "reader", network)) as reader,
+            volgraph.open(second, seams=testing.simulated(0, "writer", network)) as writer,
+        ):
+            for name in b"changed", b"unchanged":
+                await reader.write_bytes(name, b"old")
+                cache.cached[(await cache.lookup(Call(), Loc(parent=ROOT_GFID, name=name))).iatt.gfid] = name
+            await writer.write_bytes("/changed", b"new")
+            await anyio.sleep(1)
+            assert list(cache.cached.values()) == [b"unchanged"]
+
+    testing.run(main, seed=0)
