@@ -221,9 +221,9 @@ async def beside_rclone(title: str, workdir: Path, source: Path) -> Row:
 
 async def requests() -> list[Row]:
     site, rows = Site(), []
-    async with volgraph.open(site.follow(Memory("m"), delay=0, scan_interval=1)) as volume:
+    async with volgraph.open(site.follow(Memory("m"), delay=0)) as volume:
         await volume.heal()
-        wanted = {"one new small file": {"list": 1, "put": 1, "create": 1}, "an idle volume, with full scans": {}}
+        wanted = {"one new small file": {"list": 1, "put": 1, "create": 2}, "an idle volume, between full scans": {}}
         for title, expected in wanted.items():
             site.link.requests.clear()
             if expected:

@@ -391,11 +391,9 @@ def _progress_from_json(fields: Fields) -> HealProgress:
 
 
 def _lag_from_json(fields: Fields) -> Lag:
-    amounts = (
-        fields.number("seconds") or 0.0,
-        *(fields.count(key) or 0 for key in ("bytes", "objects", "history_bytes")),
-    )
-    return Lag(fields.get("target", str, ""), fields.get("in_sync", bool, False), *amounts)
+    counts = (fields.count(key) or 0 for key in ("bytes", "objects", "history_bytes"))
+    seconds = fields.number("seconds") or 0.0
+    return Lag(fields.get("target", str, ""), fields.get("in_sync", bool, False), seconds, *counts)
 
 
 class Fields:

@@ -597,6 +597,9 @@ def test_an_offsite_copy_is_continued_and_restored(release, option, tmp_path, ru
     succeed(run, "cp", spec, f"{spec}:/later")
     sent = json.loads(CURRENT.command("heal", "--format", "json", spec))["healed"]
     assert [item["path"] for item in sent] == ["/later"], "the release's objects are not sent again"
+    release.command("restore", spec, "/later")  # the release still reads the index
+    for first_copy in (tmp_path / "far/.volgraph/meta").glob("[io]*"):
+        first_copy.unlink()
 
     for name in "ab":
         shutil.rmtree(tmp_path / name)

@@ -47,7 +47,7 @@ CREATE INDEX tree_listing ON tree (listing) WHERE listing > 0;
 CREATE TABLE rows (path PRIMARY KEY, gfid, key, fields) WITHOUT ROWID;
 CREATE INDEX rows_gfid ON rows (gfid);
 CREATE INDEX rows_key ON rows (key);
-CREATE TABLE objects (key PRIMARY KEY, etag, sha256, size) WITHOUT ROWID;
+CREATE TABLE objects (key PRIMARY KEY, etag, sha256, size, stamp) WITHOUT ROWID;
 CREATE INDEX objects_sha256 ON objects (sha256) WHERE sha256 IS NOT NULL;
 CREATE TABLE todo (path PRIMARY KEY, lane, size, since, stamp, forced, attempts, retry_at, reason, cause) WITHOUT ROWID;
 CREATE INDEX todo_lane ON todo (lane);
@@ -138,7 +138,8 @@ class Row(NamedTuple):
     def has_times_of(self, later: Row) -> bool:
         """Return whether the size, the mtime and the ctime of a later row of a file all deny that it was written."""
         is_untouched = later.ctime > 0 and (later.ctime == self.ctime or later.ctime < self.seen - SETTLE_NS)
-        return is_untouched and (self.gfid, self.size, self.mtime) == (later.gfid, later.size, later.mtime)
+        is_alike = (self.gfid, self.size, self.mtime) == (later.gfid, later.size, later.mtime)
+        return is_alike and (is_untouched or bool(self.suspect))  # a chmod or a rename does not clear a suspicion
 
 
 class Listing(IntEnum):
@@ -305,7 +306,7 @@ class Catalog:
         if etag is None:
             self.run("DELETE FROM objects WHERE key = ?", (key,))
         else:
-            self.run("REPLACE INTO objects VALUES (?, ?, NULL, 0)", (key, etag))
+            self.run("REPLACE INTO objects VALUES (?, ?, NULL, 0, 0)", (key, etag))
 
     def identify(self, key: str, etag: str, sha256: str, size: int) -> None:
         """Record the contents of an object, if it still has this etag."""
@@ -323,6 +324,10 @@ class Catalog:
     def key_with(self, sha256: str) -> str | None:
         key: str | None = (self.one("SELECT key FROM objects WHERE sha256 = ?", sha256) or [None])[0]
         return key
+
+    def stamp_object(self, key: str, stamp: int) -> bool:
+        """Note that a listing has shown an object. Return False if it had done so before."""
+        return bool(self.run("UPDATE objects SET stamp = ? WHERE key = ? AND stamp < ?", (stamp, key, stamp)).rowcount)
 
     def object_count(self) -> int:
         return int(self.one("SELECT count(*) FROM objects")[0])

@@ -30,7 +30,9 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import Diagnosable, Following, LocalDisk, find_all
+from volgraph.graph.placement import misplaced_nodes, placement_of
 from volgraph.graph.render import options_set
+from volgraph.graph.status import Problem, one_line
 from volgraph.graph.translator import FopTable
 from volgraph.translators.common.encryption import read_secret, secret_problems
 
@@ -132,6 +134,17 @@ class Follow(Translator, Placed):
     def problems(self) -> Sequence[tuple[str | None, str, str]]:
         return [*self._target_problems(), *secret_problems(self.key_file, self.passphrase_file)]
 
+    def warnings(self) -> Sequence[str]:
+        found = [*(one_line(each.message, each.remedies) for each in self._misplaced_in_target())]
+        is_encrypted = self.key_file or self.passphrase_file or (self.target and _encrypts_everything(self.target))
+        if not is_encrypted and (cipher := next(filter(_encrypts, children_first(self.child)), None)):
+            found.append(f"{cipher.name} does not encrypt the off-site copy: add option key-file, with an empty target")
+        return found
+
+    def _misplaced_in_target(self) -> list[Problem]:
+        """The nodes of a target are not part of the graph, so this node reports for them."""
+        return [attrs.evolve(each, node=self.name) for each in misplaced_nodes(self.target)] if self.target else []
+
     def placement(self) -> Placement:
         return Placement(assumes={Assumption.WHOLE_VOLUME, Assumption.WHOLE_FILES}, movable=True)
 
@@ -198,6 +211,7 @@ class Follow(Translator, Placed):
             exclude=self.exclude,
             delay=self.delay,
             keep=self.keep,
+            misplaced=self._misplaced_in_target(),
             max_lag=self.max_lag,
             scan_interval=self.scan_interval,
             rate=self.rate or math.inf,
@@ -214,6 +228,14 @@ class Follow(Translator, Placed):
         if cast(type, protocol) in (Following, Diagnosable):
             return cast("P | None", self._follower)
         return super().implementation(protocol)
+
+
+def _encrypts(node: Translator) -> bool:
+    return Assumption.PLAINTEXT in placement_of(node).breaks
+
+
+def _encrypts_everything(node: Translator) -> bool:
+    return _encrypts(node) or (bool(node.below) and all(map(_encrypts_everything, node.below)))
 
 
 def _is_nested(one: str, other: str) -> bool:

@@ -77,6 +77,8 @@ class Settings:
     scan_interval: float
     rate: float
     keep: float
+    misplaced: Sequence[Problem]
+    """The nodes of a target volume that break the placement rule."""
 
 
 class _Obstacle(NamedTuple):
@@ -286,7 +288,7 @@ class Follower(Following, Diagnosable):
         if lag.seconds > self._settings.max_lag:
             message = f"{name} is {lag_text(lag)}, more than its max-lag of {duration(self._settings.max_lag)}"
             problems.append(Problem("lagging", name, message, () if summary.error else (SEND,)))
-        return [*problems, *self._held_back()]
+        return [*problems, *self._held_back(), *self._settings.misplaced]
 
     def _held_back(self) -> Iterator[Problem]:
         name, summary = self._node.name, self._summary or Summary()
@@ -298,10 +300,10 @@ class Follower(Following, Diagnosable):
     def _remedies_for(self, cause: str, path: str = "") -> tuple[Remedy, ...]:
         name, heal = self._node.name, ("volgraph", "heal", SPEC)
         if cause == TARGET_FULL:
-            free = f"to give up the oldest history instead, lower option keep of {name} (0 frees all of it), reload"
-            if not self._settings.keep:
-                free = "to free space instead, remove or exclude files"
-            return Remedy(f"add space to {self._settings.location}"), Remedy(f"{free}; then", heal)
+            shorten = f"give up history: lower option keep of {name} (0 frees all), and reload any running process"
+            free = shorten if self._settings.keep else "remove or exclude files"
+            wait = [Remedy(f"nothing is deleted while {self._sender.doubt}")] if self._sender.doubt else []
+            return Remedy(f"add space to {self._settings.location}"), Remedy(f"or {free}; then", heal), *wait
         if cause == MAY_BE_DAMAGED:
             restore = ("volgraph", "restore", "--from", name, "--to", "/restored", f"{SPEC}:{path or '/PATH'}")
             touch = Remedy("if the file is right, as after a write through mmap, touch it to have it sent")

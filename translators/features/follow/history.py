@@ -73,9 +73,11 @@ class History:
         """The versions that ended by this time have expired."""
         self._thinned_until = 0
 
-    def _ordered(self, order: str, columns: str, table: str, where: str = "1", *values: object) -> Iterator[Any]:
-        """Yield the columns `order` and `columns`, a page at a time. The former must identify a row."""
-        width, after, last = order.count(",") + 1, "1", ()
+    def _ordered(
+        self, order: str, columns: str, table: str, where: str = "1", *values: object, after: str = "1"
+    ) -> Iterator[Any]:
+        """Yield the columns `order`, which must identify a row, and `columns`. `after` bounds the first page."""
+        width, last = order.count(",") + 1, ()
         while page := self._run(
             f"SELECT {order}, {columns} FROM {table} WHERE {after} AND {where} ORDER BY {order} LIMIT {PAGE_ROWS}",
             (*last, *values),
@@ -136,7 +138,7 @@ class History:
     def expire(self, horizon: int) -> Iterator[None]:
         """Drop what is needed only for times before `horizon`. There is no step unless something is dropped."""
         self.horizon = max(self.horizon, horizon)
-        versions = "versions WHERE (path, since) IN (SELECT path, since FROM versions WHERE until <= ? LIMIT 100)"
+        versions = "versions WHERE rowid IN (SELECT rowid FROM versions WHERE until <= ? LIMIT 100)"
         states = "states WHERE time IN (SELECT time FROM states WHERE time <= ? ORDER BY time DESC LIMIT 500 OFFSET 1)"
         for expired in (versions, states):
             while self._run(f"DELETE FROM {expired}", (self.horizon,)).rowcount:
@@ -144,13 +146,13 @@ class History:
 
     def thin(self, now: int) -> Iterator[Gap | None]:
         """Examine each version that has become old enough. Yield the gap that is to replace it, or None."""
-        period = self._thinned_until, now - THIN_AFTER_NS
-        due = self._ordered("until, path", "since, fields", "versions", "until > ? AND until <= ?", *period)
+        after, end = f"until > {self._thinned_until}", now - THIN_AFTER_NS
+        due = self._ordered("until, path", "since, fields", "versions", "until <= ?", end, after=after)
         for until, path, since, fields in due:
             is_brief = until - since < STABLE_NS and (since - 1) // GRID_NS == (until - 1) // GRID_NS
             gap = Gap(path, since, until)
             yield gap if is_brief and fields and self._is_intermediate(gap, parse_row(fields)) else None
-        self._thinned_until = period[1]
+        self._thinned_until = end
 
     def _is_intermediate(self, gap: Gap, row: Row) -> bool:
         """Return whether a version of a file lies between two others, and its object has made way for them."""

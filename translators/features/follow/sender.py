@@ -52,6 +52,7 @@ LINKS_MAX = 10
 """The number of hard links of a file that are searched for a version of it."""
 COMPARED_BYTES_MAX = 64 << 20
 """Having found this much data unchanged is worth a segment, so that the next process need not read it again."""
+LOADS_MAX = 5
 PRUNE_SECONDS = 3600.0
 FAILURES_MAX = 100
 """After this many files in a row have failed on the target, the round fails."""
@@ -109,6 +110,7 @@ class Sender:
         self._has_new_contents = False
         """Whether an unsaved row has an object that no saved row has."""
         self.prune_at = 0.0
+        """When the history is next expired and thinned, on the monotonic clock."""
         self._free_at = 0.0
 
     # --- what the volume has ------------------------------------------------------------------------------------------
@@ -159,7 +161,7 @@ class Sender:
         `verify` ignores timestamps, and `retry` the pauses of skipped files. `relist` checks the target's listing.
         """
         self.done = self.sent_bytes = self._failures = 0
-        for _ in range(3):
+        for _ in range(LOADS_MAX):
             try:
                 with self._reloading_after_failure():
                     return await self._round(verify, retry, relist)

@@ -58,7 +58,7 @@ SEGMENT_BYTES_MAX = 8 << 20
 SEGMENTS_BEFORE_SNAPSHOT = 100
 ROWS_PER_SEGMENT_BEFORE_SNAPSHOT = 1000
 """A large index is rewritten less often: at most once in as many segments as it has thousands of rows."""
-META_OBJECTS_MAX = 200_000
+META_OBJECTS_MAX = 400_000
 PREFETCHED = 8
 
 XATTR_PREFIXES = ("user.", "security.", "system.posix_acl_")
@@ -336,10 +336,10 @@ class Store:
         return refusal(errno.EINVAL, f"{self.location} {fact}", *remedies, cause=Code.MISCONFIGURED)
 
     def not_ours(self) -> OSError:
-        fact = "belongs to another volume"
         if self.owner == NO_OWNER:
-            fact = f"has no usable owner record in {OWNER}: {self.damage[OWNER]}"
-        message = f"{self.location} {fact}"
+            message = f"{self.location} has no usable owner record in {OWNER}: {self.damage[OWNER]}"
+            return refusal(errno.EBUSY, message, Remedy("to take the target over", RESTORE.argv), cause=NOT_OWNER)
+        message = f"{self.location} belongs to another volume"
         return refusal(errno.EBUSY, message, RESTORE, Remedy("otherwise, name an empty target"), cause=NOT_OWNER)
 
     async def require_empty(self) -> None:
@@ -384,12 +384,12 @@ class Store:
 
     async def verify_listing(self) -> None:
         """Like `verify`, but for all objects. No upload may be in flight."""
-        missing = self.catalog.object_count()
+        missing, stamp = self.catalog.object_count(), self.catalog.next_stamp()
 
         def visit(key: str, etag: str) -> None:
             nonlocal missing
             if not key.startswith(META):
-                missing -= 1
+                missing -= self.catalog.stamp_object(key, stamp)
                 if self.catalog.etag(key) != etag:
                     raise Outdated
 
