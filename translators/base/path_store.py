@@ -50,7 +50,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph.admin import Diagnosable
-from volgraph.graph.options import duration, size
+from volgraph.graph.options import Converted, duration, size
 from volgraph.graph.running import CHANGING_FOPS, RunningChanges
 from volgraph.graph.status import Code, Impact, Problem
 from volgraph.graph.types import STAT_FIELDS
@@ -653,14 +653,16 @@ class PathStore(Translator, Diagnosable):
     outstanding. The methods are never called concurrently.
     """
 
-    max_file_size: int = option(
+    max_file_size: Converted[int] = option(
         size(low=PAGE), default=256 << 20, help="the most data in one file; writes beyond it fail with EFBIG"
     )
-    cache_size: int = option(size(), default=64 << 20, help="the memory for the contents of files that are not open")
-    store_timeout: float = option(
+    cache_size: Converted[int] = option(
+        size(), default=64 << 20, help="the memory for the contents of files that are not open"
+    )
+    store_timeout: Converted[float] = option(
         duration(low=0.1), default=120.0, help="the time for one call of the store, after which the brick is offline"
     )
-    check_interval: float = option(
+    check_interval: Converted[float] = option(
         duration(low=0.1), default=10.0, help="the interval between checks that the store is reachable"
     )
 

@@ -30,6 +30,7 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import Diagnosable, Following, LocalDisk, find_all
+from volgraph.graph.options import Converted
 from volgraph.graph.placement import misplaced_nodes, placement_of
 from volgraph.graph.render import options_set
 from volgraph.graph.status import Problem, one_line
@@ -94,7 +95,7 @@ class Follow(Translator, Placed):
         kinds.OptionType("url", _endpoint), default=None, help="the address of a service other than the cloud's own"
     )
     region: str | None = option(kinds.text, default=None, help="the region of an S3 bucket")
-    credentials_file: str | None = option(
+    credentials_file: Converted[str | None] = option(
         kinds.path,
         default=None,
         help="a file with lines such as AWS_ACCESS_KEY_ID=VALUE; by default these are read from the environment",
@@ -102,22 +103,26 @@ class Follow(Translator, Placed):
     instance_credentials: bool = option(
         kinds.boolean, default=False, help="on: without credentials, ask the metadata service of this cloud machine"
     )
-    key_file: str | None = option(
+    key_file: Converted[str | None] = option(
         kinds.path, default=None, help="encrypt contents, names and attributes on the target with this key"
     )
-    passphrase_file: str | None = option(kinds.path, default=None, help="like `key-file`, with a passphrase")
-    delay: float = option(kinds.duration(0), default=5.0, help="the time from a change to the round that sends it")
-    keep: float = option(
+    passphrase_file: Converted[str | None] = option(kinds.path, default=None, help="like `key-file`, with a passphrase")
+    delay: Converted[float] = option(
+        kinds.duration(0), default=5.0, help="the time from a change to the round that sends it"
+    )
+    keep: Converted[float] = option(
         kinds.duration(0),
         default=7 * 86400.0,
         help="how long replaced and deleted files stay on the target; 0: not at all",
     )
-    max_lag: float = option(kinds.duration(0), default=3600.0, help="the lag beyond which the volume is degraded")
-    scan_interval: float = option(
+    max_lag: Converted[float] = option(
+        kinds.duration(0), default=3600.0, help="the lag beyond which the volume is degraded"
+    )
+    scan_interval: Converted[float] = option(
         kinds.duration(1), default=3600.0, help="the interval between full scans, which find changes made out of band"
     )
-    rate: int | None = option(kinds.size(1), default=None, help="the limit on uploads, in bytes per second")
-    exclude: tuple[str, ...] = option(
+    rate: Converted[int | None] = option(kinds.size(1), default=None, help="the limit on uploads, in bytes per second")
+    exclude: Converted[tuple[str, ...]] = option(
         kinds.words(),
         default=("/.trashcan",),
         help="comma-separated globs of the paths that are not copied; one without a leading slash matches at any depth",
