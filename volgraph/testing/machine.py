@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import copy
 import errno
 import logging
 import os
 import random
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import wraps
+from contextlib import contextmanager, suppress
+from functools import partial, wraps
 from inspect import iscoroutinefunction, signature, unwrap
 from typing import Any, ClassVar, Concatenate, NoReturn, ParamSpec, TypeVar
 
@@ -24,6 +25,7 @@ import anyio
 import attrs
 import hypothesis
 from hypothesis import strategies as st
+from hypothesis.errors import Unsatisfiable
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 from volgraph.graph import FOPS, FopKind, Graph, ReplyFuture, Translator
@@ -121,6 +123,7 @@ def step(**strategies: Any) -> Callable[[Callable[Concatenate[Any, P], Awaitable
             if arguments.get("brick") is not None:
                 arguments["brick"] = self._choose(arguments["brick"])
             self.steps.append(Step(method.__name__, arguments))
+            self._replay_lines.append(str(self.steps[-1]))
             self.run(method(self, **arguments))  # type: ignore[call-arg]
             self.run(anyio.sleep(STEP_SECONDS))
 
@@ -178,6 +181,9 @@ class StackMachine(RuleBasedStateMachine):
         self._needs_operator = False
         """A file in an unknown state has become a conflict or unreadable. That is allowed, and ends the run."""
         self._starts = 0
+        self._replay_lines: list[str] = []
+        """The calls that reproduce this run: the steps, and the subclass's `@initialize` rules."""
+        self._initialize_rules_to_run = [_recorded(each) for each in self._initialize_rules_to_run]
         for each in _invariants(self):
             if iscoroutinefunction(unwrap(each.function)):  # it would never be awaited, and so always hold
                 raise TypeError(f"the invariant {each.function.__name__} must not be async: use self.run(...) in it")
@@ -507,6 +513,32 @@ class StackMachine(RuleBasedStateMachine):
             self._loop.close()
 
 
+def _is_built_in(initializer: Any) -> bool:
+    return bool(initializer.function.__module__ == __name__)
+
+
+def _recorded(initializer: Any) -> Any:
+    """Return a subclass's `@initialize` rule, changed to record its call in place of the steps that it takes."""
+    if _is_built_in(initializer):
+        return initializer
+
+    @wraps(initializer.function)
+    def record(machine: StackMachine, /, **arguments: Any) -> Any:
+        lines = machine._replay_lines.copy()
+        call = f"{record.__name__}({', '.join(f'{name}={value!r}' for name, value in sorted(arguments.items()))})"
+        with suppress(ValueError):  # a replay draws the arguments again unless all are literals
+            _parse(type(machine), call)
+            lines.append(call)
+        try:
+            return initializer.function(machine, **arguments)
+        finally:
+            machine._replay_lines = lines
+
+    changed = copy.copy(initializer)
+    changed.function = record
+    return changed
+
+
 def _invariants(machine: StackMachine) -> Sequence[Any]:
     found: Any = machine.invariants
     return list(found() if callable(found) else found)  # a method in older versions of Hypothesis
@@ -569,23 +601,25 @@ def check_stack(
         count()
         latest = None
         latest = machine()
+        latest.teardown = partial(_tear_down, latest)  # type: ignore[method-assign]
         return latest
 
     try:
         if program is None:
             for text in _fixed_runs(machine.brick_names):
-                _replay(new_machine(), _parse(machine, text))
+                with suppress(Unsatisfiable):  # the subclass's `assume` rules this run out
+                    _replay(new_machine, _parse(machine, text), search.seed)
             settings = hypothesis.settings(SETTINGS, max_examples=search.examples, stateful_step_count=steps)
             factory: Any = hypothesis.seed(search.seed)(new_machine)
             run_state_machine_as_test(factory, settings=settings)
         else:
-            _replay(new_machine(), program)
-    except Exception as error:
+            _replay(new_machine, program, search.seed)
+    except _failures() as error:
         if latest is None:  # the stack does not start
             raise
         reason = str(error) if isinstance(error, Violation) else describe_error(error)
-        text = "; ".join(map(str, latest.steps)) or "read()"
-        report = "\n    ".join([f"{reason}\nafter these steps:", *map(str, latest.steps)])
+        text = "; ".join(latest._replay_lines) or "read()"
+        report = "\n    ".join([f"{reason}\nafter these steps:", *latest._replay_lines])
         raise CheckFailed(report, text, f"check_stack({machine.__name__}, replay={text!r})") from error
     count()
     return checked
@@ -599,8 +633,23 @@ SETTINGS = hypothesis.settings(
     print_blob=False,
     report_multiple_bugs=False,
     suppress_health_check=list(hypothesis.HealthCheck),
-    verbosity=hypothesis.Verbosity.quiet,
+    verbosity=hypothesis.Verbosity.normal,  # attaches the rules and notes of a failed run to its exception
 )
+
+
+def _failures() -> tuple[type[BaseException], ...]:
+    """Return the exceptions that fail a run. That of `pytest.fail` is not an `Exception`."""
+    pytest = sys.modules.get("pytest")
+    return (Exception,) if pytest is None else (Exception, pytest.fail.Exception)
+
+
+def _tear_down(machine: StackMachine) -> None:
+    """Run the final checks even if an override of `teardown` omits `super()`, as Hypothesis allows."""
+    try:
+        type(machine).teardown(machine)
+    finally:
+        if not machine._loop.is_closed():
+            StackMachine.teardown(machine)
 
 
 def _fixed_runs(bricks: Sequence[str]) -> Iterator[str]:
@@ -612,14 +661,18 @@ def _fixed_runs(bricks: Sequence[str]) -> Iterator[str]:
         yield f"write('/x', 300); write('/y', 300); disconnect({brick!r}); write('/x', 300); unlink('/y'); heal()"
 
 
-def _parse(machine: type[StackMachine], text: str) -> list[tuple[str, list[Any]]]:
-    """Return the rule and the arguments of each step of a replay."""
+Program = list[tuple[str, list[Any], dict[str, Any]]]
+"""The rule, the arguments and the keyword arguments of each step of a replay."""
+
+
+def _parse(machine: type[StackMachine], text: str) -> Program:
     program = []
     try:
         for statement in ast.parse(text.strip()).body:
             match statement:
-                case ast.Expr(ast.Call(ast.Name(name), args, [])) if callable(getattr(machine, name, None)):
-                    program.append((name, [ast.literal_eval(each) for each in args]))
+                case ast.Expr(ast.Call(ast.Name(name), args, keywords)) if callable(getattr(machine, name, None)):
+                    named = {str(each.arg): ast.literal_eval(each.value) for each in keywords}
+                    program.append((name, [ast.literal_eval(each) for each in args], named))
                     _check_arguments(machine, *program[-1])
                 case _:
                     raise ValueError(f"{ast.unparse(statement)} is not a step")
@@ -628,26 +681,54 @@ def _parse(machine: type[StackMachine], text: str) -> list[tuple[str, list[Any]]
     return program
 
 
-def _check_arguments(machine: type[StackMachine], name: str, args: list[Any]) -> None:
+def _check_arguments(machine: type[StackMachine], name: str, args: list[Any], named: dict[str, Any]) -> None:
     """Raise ValueError for a mistyped step, which would otherwise be reported as a failure of the stack."""
     try:
-        given = signature(getattr(machine, name)).bind(machine, *args).arguments
+        given = signature(getattr(machine, name)).bind(machine, *args, **named).arguments
     except TypeError as error:
         raise ValueError(f"{name}: {error}") from None
     if isinstance(brick := given.get("brick"), str) and brick not in machine.brick_names:
         raise ValueError(f"{name}: there is no brick {brick!r}, only {', '.join(machine.brick_names)}")
 
 
-def _replay(machine: StackMachine, program: Sequence[tuple[str, list[Any]]]) -> None:
+def _replay(new_machine: Callable[[], StackMachine], program: Program, seed: int) -> None:
+    """Run a program as a Hypothesis test with one example, so that `note`, `event` and `assume` work in it."""
+
+    @hypothesis.seed(seed)
+    @hypothesis.settings(SETTINGS, max_examples=1, phases=[hypothesis.Phase.generate])
+    @hypothesis.given(st.data())
+    def fixed_run(data: st.DataObject) -> None:
+        machine = data.conjecture_data.hypothesis_runner = new_machine()
+        try:
+            _run_program(machine, program, data)
+        finally:
+            machine.teardown()
+
+    fixed_run()
+
+
+def _run_program(machine: StackMachine, program: Program, data: st.DataObject) -> None:
+    """Run the subclass's `@initialize` rules that the program does not call, and then the program."""
+    pending = {each.function.__name__: each for each in machine._initialize_rules_to_run if not _is_built_in(each)}
+    called = {name for name, _, _ in program}
+    setup: Program = [
+        (name, [], data.draw(st.fixed_dictionaries(each.arguments), label=name))
+        for name, each in pending.items()
+        if name not in called
+    ]
+
     def check_invariants() -> None:
         for invariant in _invariants(machine):
-            if all(holds(machine) for holds in invariant.preconditions):
+            applies = invariant.check_during_init or not pending
+            if applies and all(holds(machine) for holds in invariant.preconditions):
                 invariant.function(machine)
 
-    try:
+    check_invariants()
+    for name, args, named in setup + program:
+        method = getattr(machine, name)
+        if name in pending:
+            positional = dict(zip(signature(method).parameters, args, strict=False))
+            pending.pop(name).function(machine, **positional, **named)
+        else:
+            method(*args, **named)
         check_invariants()
-        for name, args in program:
-            getattr(machine, name)(*args)
-            check_invariants()
-    finally:
-        machine.teardown()
