@@ -230,7 +230,7 @@ def size(low: int | None = None, high: int | None = None) -> OptionType:
     )
 
 
-_NUMBER = r"[0-9]{1,18}(?:\.[0-9]{1,9})?"
+_NUMBER = r"[0-9]{1,18}(?:\.[0-9]{1,40})?"
 
 
 def _percent(value: str) -> float:
@@ -240,7 +240,7 @@ def _percent(value: str) -> float:
     return float(match[1])
 
 
-percent = OptionType("percent", _percent, lambda value: _in_range(value, 0, 100))
+percent = OptionType("percent", _percent, lambda value: float(_in_range(value, 0, 100)))
 
 
 @frozen
@@ -290,7 +290,7 @@ def duration(low: float | None = None, high: float | None = None) -> OptionType:
         seconds = float(match[1]) * _TIME_UNITS[match[2]]
         return float(_in_range(seconds, low, high))
 
-    return OptionType("time", read, lambda value: _in_range(value, low, high))
+    return OptionType("time", read, lambda value: float(_in_range(value, low, high)))
 
 
 def _path(value: str) -> str:

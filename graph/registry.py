@@ -5,8 +5,10 @@ Classes are imported on first use. A spec can name only types, never modules.
 
 from __future__ import annotations
 
+import re
 import traceback
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING
@@ -140,6 +142,26 @@ def load_class(reference: str) -> type[Translator]:
     from importlib.metadata import EntryPoint
 
     return _load(EntryPoint(name=reference, value=reference, group=GROUP))
+
+
+def type_name(cls: type[Translator]) -> str:
+    """Return a plugin's `type_name`, or derive one from its class: `UpperCase` becomes `features/upper-case`."""
+    kebab = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "-", cls.__name__).lower()
+    return cls.declared_type or f"features/{kebab}"
+
+
+def installed_name(cls: type[Translator], preferred: str = "") -> str | None:
+    """Return a type name under which every process finds this class, or None. No other package is imported."""
+    package = cls.__module__.partition(".")[0]
+    if package == "volgraph":
+        names = [name for name, reference in BUILT_IN.items() if reference.endswith(f":{cls.__name__}")]
+    else:
+        names = [name for name, entries in _entry_points().items() if entries[0].module.partition(".")[0] == package]
+    for name in sorted(names, key=lambda name: name != preferred):
+        with suppress(ValueError):  # a broken entry point is an error only for specs that use it
+            if Types()[name] is cls:
+                return name
+    return None
 
 
 def also_declared(name: str) -> list[str]:

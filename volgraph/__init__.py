@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from .graph.healing import HealItem, HealReport
     from .graph.status.tree import NodeStatus
     from .opening import open
+    from .sharing.export import to_spec
     from .sync.volume import VolumeSync
     from .trash import TrashItem
     from .volspec import Spec, SpecError, load, parse
@@ -59,6 +60,7 @@ _HOMES = {
     **dict.fromkeys(("ProtocolError", "Seams", "Translator", "fail", "link", "option"), ".graph"),
     **dict.fromkeys(("connect", "connect_sync", "open_sync"), ".connecting"),
     "open": ".opening",
+    "to_spec": ".sharing.export",
     "TrashItem": ".trash",
     **dict.fromkeys(("Spec", "SpecError", "load", "parse"), ".volspec"),
     **dict.fromkeys(("HealItem", "HealReport"), ".graph.healing"),
@@ -102,6 +104,7 @@ __all__ = [
     "option",
     "parse",
     "testing",
+    "to_spec",
     "translators",
     "volspec",
 ]

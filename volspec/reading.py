@@ -17,6 +17,7 @@ from .lexer import tokens
 from .parser import Parser
 from .problem import Problem
 from .source import FILE_SIZE_MAX, FIRST, VOLFILE_LINE_END, YAML_LINE_END, Source
+from .spec import YAML_SUFFIXES as YAML_SUFFIXES
 from .spec import Spec
 
 Dialect = Literal["modern", "1.3"]
@@ -24,7 +25,6 @@ Dialect = Literal["modern", "1.3"]
 Format = Literal["vol", "yaml"]
 """The format of a spec: a volfile or YAML."""
 
-YAML_SUFFIXES = (".yaml", ".yml")
 SCHEME = "gluster://"
 """The URL prefix of a spec that is fetched from a server."""
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import os
+from contextlib import suppress
 
 import attrs
 
@@ -11,6 +13,8 @@ from .printer import to_vol, to_yaml
 from .problem import Problem
 from .source import Position, Source
 from .volume import Volume
+
+YAML_SUFFIXES = (".yaml", ".yml")
 
 
 @attrs.define(eq=False)
@@ -50,6 +54,34 @@ class Spec:
     def to_yaml(self) -> str:
         """Format this spec as YAML, which `parse_yaml` reads back as an equal spec."""
         return to_yaml(self.volumes.values())
+
+    def save(self, path: str | bytes | os.PathLike[str]) -> None:
+        """Write this spec to a file: as YAML if its name ends in .yaml or .yml, else as a volfile.
+
+        An existing file is replaced atomically. The new one has mode 0600, because a spec may contain passwords.
+        Relative paths are written unchanged, so they then start in the new file's directory.
+        """
+        import tempfile  # imported late: few processes save a spec
+
+        filename = os.path.expanduser(os.fsdecode(path))
+        text = self.to_yaml() if filename.lower().endswith(YAML_SUFFIXES) else self.to_vol()
+        if os.path.exists(filename) and not os.path.isfile(filename):
+            raise OSError(errno.EISDIR if os.path.isdir(filename) else errno.EINVAL, "Not a regular file", filename)
+        target = os.path.realpath(filename)
+        try:
+            fd, temporary = tempfile.mkstemp(prefix=".spec-", dir=os.path.dirname(target))
+        except OSError as error:
+            error.filename = filename
+            raise
+        try:
+            with open(fd, "wb") as file:
+                file.write(text.encode(errors="surrogateescape"))
+                file.flush()
+                os.fsync(fd)
+            os.replace(temporary, target)
+        finally:
+            with suppress(FileNotFoundError):
+                os.unlink(temporary)
 
     def warnings(self) -> list[str]:
         """Return warnings about unused parameters, and about values that probably contain a stray character."""

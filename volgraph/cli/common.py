@@ -29,6 +29,7 @@ from volgraph.graph import Graph, Translator, all_that_is_wrong, load_class
 from volgraph.graph._attrs import frozen
 from volgraph.graph.net.base import name_of_user
 from volgraph.graph.options import duration, size
+from volgraph.graph.registry import type_name
 from volgraph.graph.render import ASCII, Strokes
 from volgraph.graph.status import Remedy, SpecWords
 from volgraph.graph.status.diagnosis import blank_clusters
@@ -342,12 +343,6 @@ def plugins(args: argparse.Namespace) -> dict[str, type[Translator]]:
             raise UsageError(f"--plugin {text}: {error}") from error
         found[name if equals else type_name(cls)] = cls
     return found
-
-
-def type_name(cls: type[Translator]) -> str:
-    """Return a plugin's `type_name`, or derive one from its class: `UpperCase` becomes `features/upper-case`."""
-    kebab = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "-", cls.__name__).lower()
-    return cls.declared_type or f"features/{kebab}"
 
 
 def patient(args: argparse.Namespace) -> bool:

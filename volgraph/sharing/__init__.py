@@ -6,6 +6,7 @@ its own user.
 
     acquire               acquiring the bricks, or attaching to their owner
     successor             starting the next owner
+    export                the spec of a stack of objects, for the next owner and for commands
     fingerprint, plugins  checking that two processes have the same volume
     address               where an owner listens
     control_socket        the owner's listeners

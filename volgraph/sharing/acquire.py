@@ -241,7 +241,7 @@ async def wait_for_ownership(graph: Graph, wait: float, waits_for: Callable[[Dis
                 owner = pid
             elif not owner and now >= until:
                 raise ownership_error(busy) from None
-            reserved = reserved or (successor is not None and successor.reserve_role())
+            reserved = reserved or successor.reserve_role()
             if owner and now - asked_at >= ASK_SECONDS:
                 asked_at = now
                 await _ask_successor_to_exit(graph)

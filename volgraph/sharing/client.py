@@ -10,11 +10,14 @@ operation recognises its own first attempt, for example because the existing ent
 from __future__ import annotations
 
 import errno
+import fcntl
+import io
 import json
 import logging
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
 import anyio
@@ -37,7 +40,7 @@ from volgraph.graph import (
     State,
     Translator,
 )
-from volgraph.graph.admin import Attached
+from volgraph.graph.admin import Attached, DiskBusy
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.runtime.syscalls import Disk
@@ -47,13 +50,15 @@ from volgraph.translators.common.mountpoints import diagnose_missing
 from volgraph.translators.protocol import Calls, Client, Reader
 from volgraph.volspec import Spec, SpecError
 
+from ..opening import made_reloadable
 from ..text import spec_words
 from ..vfs.bricks import bricks_of, why_unresponsive
+from .acquire import PAUSE_SECONDS_MAX, owned, prepare_sharing
 from .address import on_network_filesystem
 from .fingerprint import Description, described, difference
 from .remote_admin import RemoteAdmin
 from .rpc import RELOADED, STALE, Progress, ask, connect_to_owner
-from .successor import Successor
+from .successor import Successor, why_no_command
 
 log = logging.getLogger("volgraph")
 
@@ -223,13 +228,20 @@ class FailoverClient(Translator, Attached):
     _successor: Successor | None = attrs.field(init=False, default=None)
     _closing: bool = attrs.field(init=False, default=False)
     """This process is closing the volume, so a lost connection does not mean that the owner has exited."""
+    _takeover: ReplyFuture[None] | None = attrs.field(init=False, default=None)
+    """Pending while this process runs the owner's graph, or waits to lock the bricks for it."""
+    _stopped: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
 
     @classmethod
     def instead_of(cls, graph: Graph, pid: str) -> Graph:
         """Return a graph that uses the volume of process `pid` instead of `graph`, which has not been started."""
         client = OwnerClient.of(graph, pid)
         node = cls(client.remote_subvolume, [client])
-        node.type_name, node._successor = "attached", None if graph.options.dry_run else Successor.of(graph)
+        node.type_name = "attached"
+        if not graph.options.dry_run:
+            node._successor = Successor.of(graph, partial(node._take_over, graph))
+            if node._successor.spec is None:
+                _warn_of_takeover(graph, pid)
         attached = AttachedGraph(node, graph.seams)
         attached.spec, attached.options.spec_options = graph.spec, graph.options.spec_options
         attached.origin, attached.may_reload = graph.origin, graph.is_reloadable
@@ -312,7 +324,7 @@ class FailoverClient(Translator, Attached):
         until, starts = clock.monotonic() + OWNER_SECONDS, 0
         while not back.settled and clock.monotonic() < min(until, last):
             if self._successor is not None and starts < STARTS_MAX:
-                if self._successor.start():
+                if self._is_taking_over or self._successor.start():
                     until = clock.monotonic() + OWNER_SECONDS
                 else:
                     starts += 1
@@ -337,6 +349,52 @@ class FailoverClient(Translator, Attached):
                 return
             if not self.client.has_owner and self._successor.has_available_brick() and not self._successor.start():
                 starts += 1
+
+    # --- taking over in this process ---------------------------------------------------------------------------------
+
+    @property
+    def _is_taking_over(self) -> bool:
+        return self._takeover is not None and not self._takeover.settled
+
+    def _take_over(self, graph: Graph, lock: int) -> None:
+        """Run `graph` as the next owner until this node stops. This process remains a client like the others."""
+        if not graph.tasks.closed and not self._is_taking_over:
+            self.tasks.start_guard(self._own(graph, io.FileIO(os.dup(lock))))
+
+    async def _own(self, graph: Graph, lock: io.FileIO) -> None:
+        ended = self._takeover = ReplyFuture[None]()
+        try:
+            if await self._claim(graph, lock):
+                async with owned(graph, 0):
+                    await self._stopped
+        except Exception as error:
+            if self._stopped.settled:
+                ended.reject(error)  # closing the volume raises it, as in the first owner
+            else:
+                log.exception("%s: this process has failed as the owner of the bricks", self.name)
+        finally:
+            ended.resolve(None)
+
+    async def _claim(self, graph: Graph, lock: io.FileIO) -> bool:
+        """Lock the bricks as soon as they are free, unless another owner appears. Then release the successor's lock."""
+        clock = self.seams.clock
+        until = clock.monotonic() + OWNER_SECONDS
+        try:
+            prepare_sharing(graph)
+            while not (self._closing or self.client.has_owner) and clock.monotonic() < until:
+                with suppress(DiskBusy):
+                    graph.claim()
+                    return True
+                await clock.sleep(PAUSE_SECONDS_MAX)
+            return False
+        finally:
+            with lock:
+                fcntl.flock(lock, fcntl.LOCK_UN)  # closing is not enough if the process has forked
+
+    async def stop(self) -> None:
+        self._stopped.resolve(None)
+        if self._takeover is not None:
+            await self._takeover
 
     # --- calls -------------------------------------------------------------------------------------------------------
 
@@ -442,7 +500,24 @@ class AttachedGraph(Graph):
     def _adopt(self, spec: Spec, new: Graph) -> None:
         assert self.origin is not None
         self.origin, self.spec = attrs.evolve(self.origin, spec=spec), new.spec
-        self.top.client.bricks, self.top._successor = bricks_of(new), Successor.of(new)
+        new.origin = self.origin
+        take_over = partial(self.top._take_over, made_reloadable(new) if self.may_reload else new)
+        self.top.client.bricks, self.top._successor = bricks_of(new), Successor.of(new, take_over)
+
+
+def _warn_of_takeover(graph: Graph, pid: str) -> None:
+    """Warn of the consequences for a graph that `volgraph keep` cannot take over."""
+    problem = why_no_command(graph)
+    if problem is not None:
+        log.warning(
+            "%s: %s, so volgraph keep cannot open this volume, and a client must take over when pid %s exits\nhint: %s",
+            *(problem.volume, problem.message, pid, problem.hint),
+        )
+    if graph.tasks.closed:  # a brick that may hang is found locked only during the start, and nodes start only once
+        log.warning(
+            "%s: this process cannot take over when pid %s exits\nhint: reopen the volume if calls fail with ENOTCONN",
+            *(graph.top.name, pid),
+        )
 
 
 def _is_retryable(fop: str, args: tuple[Any, ...]) -> bool:

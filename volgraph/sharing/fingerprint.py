@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from itertools import permutations
 from typing import Any, TypeAlias
 
 from volgraph.graph import Translator
@@ -14,6 +15,7 @@ from ..admin.encoding import decoded
 from .address import on_network_filesystem
 from .plugins import (
     DIRECTORY_OPTION,
+    MAIN_MODULES,
     code_of,
     plugin_options,
     settings_of,
@@ -89,7 +91,7 @@ def _first_difference(here: Description, there: Description) -> str:
 
 
 def _difference(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
-    if ours["type"] != theirs["type"]:
+    if not _same_class(ours["type"], theirs["type"]):
         return _contrast("has type", theirs["type"], ours["type"])
     if ours["code"] != theirs["code"]:
         return f"runs different code in that process: {ours['type']} has changed"
@@ -106,6 +108,15 @@ def _difference(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
     if not _same_directory(ours["folder"], theirs["folder"]):
         return _contrast("has directory", theirs["folder"][0], ours["folder"][0])
     return ""
+
+
+def _same_class(ours: str, theirs: object) -> bool:
+    """Compare qualified names. A script's module name depends on how it was loaded, so only its code identifies it."""
+    for one, other in permutations((ours, str(theirs))):
+        module, _, name = one.partition(".")
+        if module in MAIN_MODULES and other.endswith(f".{name}"):
+            return True
+    return ours == theirs
 
 
 def _contrast(what: str, theirs: object, ours: object) -> str:

@@ -25,6 +25,14 @@ from volgraph.graph.class_checks import is_plugin, plugin_classes, source_of
 # --- plugin code ------------------------------------------------------------------------------------------------------
 # The source text is hashed, because bytecode differs between Python versions.
 
+MAIN_MODULES = frozenset(("__main__", "__mp_main__"))
+"""The names of the main script: its own, and the one under which multiprocessing imports it again."""
+
+
+def is_importable(cls: type) -> bool:
+    """Return whether another process can load a class as `MODULE:CLASS`."""
+    return cls.__module__ not in MAIN_MODULES and "<locals>" not in cls.__qualname__
+
 
 def code_of(cls: type) -> str:
     """Return a hash of the source of a class and its bases, or "" for volgraph's own classes."""
@@ -133,6 +141,16 @@ def warn_of_uncompared(nodes: Iterable[Translator]) -> None:
                 " hint: give %s plain values, such as the key itself",
                 *(node.name, name, type(node).__name__),
             )
+
+
+def extra_arguments(node: Translator) -> list[str]:
+    """Return the names of the arguments that a spec cannot pass: those that are neither options nor defaults."""
+    parameters = inspect.signature(type(node).__init__).parameters
+    return [
+        name
+        for name, value in _arguments(node).items()
+        if name not in parameters or _setting(value) != _setting(parameters[name].default)
+    ]
 
 
 def _arguments(node: Translator) -> dict[str, object]:

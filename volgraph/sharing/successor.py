@@ -1,7 +1,9 @@
-"""The successor: a `volgraph keep` process that acquires the bricks after their owner has exited.
+"""The successor: the process that acquires the bricks after their owner has exited.
 
-An existing client never takes over, because it might compute for a minute or exit immediately. One client, chosen by a
-lock beside the first brick, starts the successor. The successor inherits the lock and holds it until it exits.
+One client, chosen by a lock beside the first brick, starts `volgraph keep`, which inherits the lock and holds it until
+it exits. A client is a worse owner, because it might compute for a minute or exit immediately. So it takes over itself
+only if `volgraph keep` cannot build the graph from a spec and installed types. Importing the application's modules
+there would run its start-up code, which may open the volume.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from weakref import WeakSet
 
@@ -20,10 +22,12 @@ from volgraph.graph import Graph
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.graph import exported_volume
-from volgraph.volspec import Spec
+from volgraph.graph.registry import installed_name
+from volgraph.volspec import Problem, Spec, SpecError
 
 from ..vfs.bricks import bricks_of
 from .address import on_network_filesystem
+from .plugins import is_importable
 
 log = logging.getLogger("volgraph")
 
@@ -34,18 +38,18 @@ IDLE_SECONDS = 10
 
 @frozen
 class Successor:
-    spec: Spec
+    spec: Spec | None
+    """The spec for `volgraph keep`, or None if it cannot build the graph."""
     top: str
     directories: Sequence[str]
     """The directories of the bricks that cannot hang."""
+    take_over: Callable[[int], None] | None = None
+    """Makes this process the owner, if there is no spec. It gets the descriptor of the held lock."""
 
     @classmethod
-    def of(cls, graph: Graph) -> Successor | None:
-        """Return the successor for a graph, or None if it has no spec from which another process could open it."""
-        if graph.spec is None:
-            return None
+    def of(cls, graph: Graph, take_over: Callable[[int], None] | None = None) -> Successor:
         safe = [directory for directory in bricks_of(graph).values() if not on_network_filesystem(directory)]
-        return cls(graph.spec, exported_volume(graph.top).name, safe)
+        return cls(_spec_for_keep(graph), exported_volume(graph.top).name, safe, take_over)
 
     def start(self) -> bool:
         """Start the successor unless one exists. It exits by itself if the bricks are taken by then.
@@ -57,7 +61,10 @@ class Successor:
             return False
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            self._start(lock, os.stat(folder))
+            if self.spec is not None:
+                self._start(self.spec, lock, os.stat(folder))
+            elif self.take_over is not None:
+                self.take_over(lock)
         except BlockingIOError:
             return True
         except OSError as error:
@@ -89,7 +96,7 @@ class Successor:
                 return folder, os.open(os.path.join(folder, LOCK_NAME), os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         return "", -1
 
-    def _start(self, lock: int, folder: os.stat_result) -> None:
+    def _start(self, spec: Spec, lock: int, folder: os.stat_result) -> None:
         """Spawn the successor.
 
         The spec goes through a pipe, because it may contain passwords and every user can see process arguments. Root
@@ -102,13 +109,42 @@ class Successor:
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
-            cwd=self.spec.folder,
+            cwd=spec.folder,
             start_new_session=True,
             pass_fds=(lock,),
             **user,
         )
-        text = self.spec.to_vol().encode(errors="surrogateescape")
+        text = spec.to_vol().encode(errors="surrogateescape")
         threading.Thread(target=process.communicate, args=(text,), name="volgraph keep", daemon=True).start()
+
+
+def _spec_for_keep(graph: Graph) -> Spec | None:
+    if graph.spec is not None:
+        return graph.spec
+    from .export import all_nodes, to_spec
+
+    top = exported_volume(graph.top)
+    with suppress(SpecError):
+        if all(installed_name(type(node)) for node in all_nodes(top)):
+            return to_spec(top)
+    return None
+
+
+def why_no_command(graph: Graph) -> Problem | None:
+    """Return why no command can open a graph's volume, even with `--plugin`, or None if one can."""
+    from .export import all_nodes, to_spec
+
+    top = exported_volume(graph.top)
+    for node in all_nodes(top):
+        if not is_importable(type(node)):
+            hint = "define it at the top level of a module other than the main script"
+            return Problem(f"the class {type(node).__name__} cannot be imported", "<python>", None, node.name, hint)
+    try:
+        if graph.origin is None:
+            to_spec(top)
+    except SpecError as error:
+        return error.problems[0]
+    return None
 
 
 _wanted: WeakSet[Graph] = WeakSet()

@@ -122,10 +122,14 @@ def test_the_page_on_specs(reader: Reader) -> None:
 def test_the_programs_print_what_the_page_shows(reader: Reader, page: str, written: str) -> None:
     blocks = code_blocks(f"docs/guide/{page}.md")
     reader.save("mirror.vol", QUICKSTART_SPEC)
-    reader.save("page.py", "\n".join(text for kind, text in blocks if kind == "python"))
+    reader.save(
+        "page.py", "\n".join(text for kind, text in blocks if kind == "python" and not text.startswith("# app.py"))
+    )
 
     assert reader.run("mkdir left right && python page.py") == "".join(text for kind, text in blocks if kind == "text")
     assert (reader.directory / "left" / written).read_bytes() == (reader.directory / "right" / written).read_bytes()
+    if page == "python":
+        reader.follow((ROOT / "docs/guide/python.md").read_text())
 
 
 def test_the_nested_and_the_remote_stack(reader: Reader) -> None:

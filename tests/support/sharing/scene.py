@@ -25,8 +25,9 @@ end-volume
 
 OWNER = """
 import sys, volgraph
+source = sys.argv[1]
 {before}
-with volgraph.open_sync(sys.argv[1]) as vol:
+with volgraph.open_sync(source) as vol:
     vol.write_bytes("/hello", b"hello")
     print("open", flush=True)
     for line in sys.stdin:
