@@ -30,7 +30,8 @@ from volgraph.graph.translator import implementation_of, is_server
 from volgraph.translators.base.exchange import Frontend, Gate
 from volgraph.volspec import Spec
 
-from .sharing.acquire import prepare_sharing, refuse_overlaps
+from .sharing.acquire import refuse_overlaps
+from .sharing.control_socket import prepare_sharing
 from .text import spec_words
 
 log = logging.getLogger("volgraph")

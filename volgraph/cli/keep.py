@@ -150,7 +150,8 @@ async def _acquire(args: argparse.Namespace, graph: Graph, monitor: Monitor) -> 
     """
     from ..daemon.daemon import ServiceManager
     from ..daemon.standby import Standby
-    from ..sharing.acquire import prepare_sharing, wait_for_ownership
+    from ..sharing.acquire import wait_for_ownership
+    from ..sharing.control_socket import prepare_sharing
 
     standby, has_owner = Standby(graph, _plan(args).spec), anyio.Event()
 

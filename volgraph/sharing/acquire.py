@@ -19,8 +19,8 @@ from volgraph.graph.status.text import remedies_of, with_remedies
 
 from ..text import spec_words
 from ..vfs.bricks import bricks_of, is_stopped, overlaps, why_unresponsive
-from .control_socket import ControlSockets
-from .plugins import settings_of, warn_of_uncompared
+from .control_socket import prepare_sharing, start_listener
+from .plugins import warn_of_uncompared
 from .successor import Successor
 
 log = logging.getLogger("volgraph")
@@ -46,7 +46,7 @@ async def enter_or_attach(stack: AsyncExitStack, graph: Graph, wait: float, brie
     if used is graph and not graph.options.dry_run:  # a dry run has released the bricks again
         _owning.add(graph)
         stack.callback(_owning.discard, graph)
-        _start_listener(graph, BRIEF_SECONDS if brief else 0)
+        start_listener(graph, BRIEF_SECONDS if brief else 0)
     return used
 
 
@@ -87,7 +87,7 @@ async def owned(graph: Graph, wait: float) -> AsyncIterator[None]:
                 log.warning("%s; waiting up to %g s for it to exit", busy.filename, wait)
         await clock.sleep(PAUSE_SECONDS_MAX)
     async with graph:
-        _start_listener(graph)
+        start_listener(graph)
         yield
 
 
@@ -100,17 +100,6 @@ def ownership_error(busy: DiskBusy) -> OSError:
 def _pid(busy: DiskBusy) -> int:
     """Return the owner's pid, or 0 if it is unknown or on another machine."""
     return busy.pid if busy.host == os.uname().nodename else 0
-
-
-def prepare_sharing(graph: Graph) -> None:
-    """Prepare a graph for sharing. Call it before the start: it records the settings that clients compare with."""
-    graph.options.control_socket = True
-    for node in graph.nodes:
-        settings_of(node)
-
-
-def _start_listener(graph: Graph, after: float = 0) -> None:
-    graph.tasks.start_daemon(ControlSockets(graph).keep_listening(after))
 
 
 async def claim_or_attach(graph: Graph, wait: float) -> Graph:

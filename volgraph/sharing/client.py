@@ -50,11 +50,10 @@ from volgraph.translators.common.mountpoints import diagnose_missing
 from volgraph.translators.protocol import Calls, Client, Reader
 from volgraph.volspec import Spec, SpecError
 
-from ..opening import made_reloadable
 from ..text import spec_words
 from ..vfs.bricks import bricks_of, why_unresponsive
-from .acquire import PAUSE_SECONDS_MAX, owned, prepare_sharing
 from .address import on_network_filesystem
+from .control_socket import prepare_sharing, start_listener
 from .fingerprint import Description, described, difference
 from .remote_admin import RemoteAdmin
 from .rpc import RELOADED, STALE, Progress, ask, connect_to_owner
@@ -244,7 +243,7 @@ class FailoverClient(Translator, Attached):
                 _warn_of_takeover(graph, pid)
         attached = AttachedGraph(node, graph.seams)
         attached.spec, attached.options.spec_options = graph.spec, graph.options.spec_options
-        attached.origin, attached.may_reload = graph.origin, graph.is_reloadable
+        attached.origin, attached.reloadable_class = graph.origin, type(graph) if graph.is_reloadable else None
         client.on_reload = attached.follow_owner
         return attached
 
@@ -365,7 +364,8 @@ class FailoverClient(Translator, Attached):
         ended = self._takeover = ReplyFuture[None]()
         try:
             if await self._claim(graph, lock):
-                async with owned(graph, 0):
+                async with graph:
+                    start_listener(graph)
                     await self._stopped
         except Exception as error:
             if self._stopped.settled:
@@ -385,7 +385,7 @@ class FailoverClient(Translator, Attached):
                 with suppress(DiskBusy):
                     graph.claim()
                     return True
-                await clock.sleep(PAUSE_SECONDS_MAX)
+                await clock.sleep(LOOK_AGAIN_SECONDS)
             return False
         finally:
             with lock:
@@ -461,14 +461,15 @@ class AttachedGraph(Graph):
     """The graph of a process that uses another one's volume. A reload happens in the owner, and its clients follow."""
 
     top: FailoverClient
-    may_reload = False
+    reloadable_class: Callable[[Any], Graph] | None = None
+    """The class that wraps a linked graph for reloads, if the volume was opened as reloadable."""
 
     @property
     def is_reloadable(self) -> bool:
-        return self.may_reload
+        return self.reloadable_class is not None
 
     async def reconfigure(self, spec: Spec, top: str | None = None) -> bool:
-        if not self.may_reload or self.origin is None:
+        if not self.is_reloadable or self.origin is None:
             return await super().reconfigure(spec, top)
         if self.origin.has(spec):
             return False
@@ -501,7 +502,7 @@ class AttachedGraph(Graph):
         assert self.origin is not None
         self.origin, self.spec = attrs.evolve(self.origin, spec=spec), new.spec
         new.origin = self.origin
-        take_over = partial(self.top._take_over, made_reloadable(new) if self.may_reload else new)
+        take_over = partial(self.top._take_over, self.reloadable_class(new) if self.reloadable_class else new)
         self.top.client.bricks, self.top._successor = bricks_of(new), Successor.of(new, take_over)
 
 

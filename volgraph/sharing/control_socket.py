@@ -20,6 +20,7 @@ from volgraph.graph.net.base import Connection, Listener, Receiver
 from volgraph.graph.runtime.syscalls import runtime_dir
 
 from .address import SOCKET_NAME, fallback_socket_path, socket_of
+from .plugins import settings_of
 
 if TYPE_CHECKING:
     from .server import ControlServer, ControlSession
@@ -163,6 +164,17 @@ class ControlSockets:
             self._control_sockets.popitem()[1].close()
         if self._server is not None:
             self._server.stop_serving()
+
+
+def prepare_sharing(graph: Graph) -> None:
+    """Prepare a graph for sharing. Call it before the start: it records the settings that clients compare with."""
+    graph.options.control_socket = True
+    for node in graph.nodes:
+        settings_of(node)
+
+
+def start_listener(graph: Graph, after: float = 0) -> None:
+    graph.tasks.start_daemon(ControlSockets(graph).keep_listening(after))
 
 
 def _inode(path: str) -> int:
