@@ -7,16 +7,17 @@ import argparse
 import inspect
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import attrs
 
+from volgraph import translators
 from volgraph.cli import COMMAND_ALIASES, COMMANDS
 from volgraph.cli import pages as translator_pages
 from volgraph.cli.completion import parsers
 from volgraph.cli.pages import GENERATED, cell
-from volgraph.graph import FOPS, FopKind, fops, replies, types
+from volgraph.graph import FOPS, FopKind, Translator, fops, misplaced_nodes, replies, types
 from volgraph.testing.conformance import catalog
 
 REFERENCE = Path(__file__).parents[1] / "reference"
@@ -308,6 +309,33 @@ def contracts_page() -> Iterator[str]:
         yield "".join(lines)
 
 
+# --- the table of orders in the guide ---------------------------------------------------------------------------------
+
+STACKS_GUIDE = REFERENCE.parent / "guide" / "stacks.md"
+STACKABLE: dict[str, Callable[[Translator], Translator]] = {
+    "afr": lambda child: translators.Afr("", [child, translators.Memory("")]),
+    "unify": lambda child: translators.Unify("", [child], namespace=translators.Memory("")),
+    "distribute": lambda child: translators.Distribute("", [child, translators.Memory("")]),
+    "shard": lambda child: translators.Shard("", [child]),
+    "cipher": lambda child: translators.Cipher("", [child]),
+    "trash": lambda child: translators.Trash("", [child]),
+    "follow": lambda child: translators.Follow("", [child]),
+    "write-behind": lambda child: translators.WriteBehind("", [child], active=True),
+    "read-ahead": lambda child: translators.ReadAhead("", [child], active=True),
+    "server": lambda child: translators.Server("", [child]),
+}
+
+
+def stacks_guide() -> str:
+    """Return the guide with its table of orders, which is derived from the placement declarations."""
+    rows = []
+    for name, upper in STACKABLE.items():
+        stacks = [upper(lower(translators.Memory(""))) for lower in STACKABLE.values()]
+        rows.append((name, *("**no**" if misplaced_nodes(stack) else "yes" for stack in stacks)))
+    marked = r"(?s)(<!-- placement table.*?-->).*(<!-- end of placement table)"
+    return re.sub(marked, rf"\1\n\n{table(('above', *STACKABLE), rows)}\n\2", STACKS_GUIDE.read_text())
+
+
 def pages() -> dict[str, str]:
     """Return the text of every generated page, by its path below `REFERENCE`."""
     own = {
@@ -325,3 +353,4 @@ def pages() -> dict[str, str]:
 if __name__ == "__main__":
     for path, page in pages().items():
         (REFERENCE / path).write_text(page)
+    STACKS_GUIDE.write_text(stacks_guide())

@@ -48,6 +48,7 @@ def test_the_committed_pages_are_current() -> None:
     committed = {name: text for name, text in texts.items() if text.startswith(GENERATED)}
 
     assert committed == generate.pages(), "run: make reference"
+    assert generate.STACKS_GUIDE.read_text() == generate.stacks_guide(), "run: make reference"
 
 
 # --- the Python API ---------------------------------------------------------------------------------------------------
