@@ -31,7 +31,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, ClassVar, TypeAlias, TypeVar
+from typing import ClassVar, TypeAlias, TypeVar
 
 from ._attrs import define, field, frozen
 from .following import Lag, RestoreProgress, RestoreReport, RestoreRequest
@@ -39,9 +39,6 @@ from .healing import Backlog, HealHistory, HealProgress, HealReport, HealRequest
 from .status import Problem, Remedy
 from .translator import State, Translator, implementation_of
 from .types import Gfid, Iatt, Loc
-
-if TYPE_CHECKING:
-    from .placement import Outline
 
 P = TypeVar("P")
 
@@ -492,11 +489,6 @@ class Remote(ABC):
     def server_heals(self) -> bool | None:
         """Whether the server has anything to heal on a request by `HEAL_KEY`. None if it is too old to be asked."""
         return False
-
-    @property
-    def served_outline(self) -> Outline | None:
-        """The placement declarations of the served volume, if the server sent any when the node attached."""
-        return None
 
     @property
     def replace_command(self) -> Sequence[str]:

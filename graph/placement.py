@@ -15,7 +15,7 @@ from enum import StrEnum
 import attrs
 
 from ._attrs import frozen
-from .admin import Healable, Remote
+from .admin import Healable
 from .graph import children_first
 from .status import SPEC, Code, Problem, Remedy
 from .translator import Translator, implementation_of, is_server
@@ -101,12 +101,21 @@ class Outline:
     """For a client: the served volume, if the server has described it."""
 
 
+class Outlined(ABC):
+    """A client whose server describes the volume that it serves."""
+
+    @property
+    @abstractmethod
+    def served_outline(self) -> Outline | None:
+        """The outline that the server sent when the node attached, if any."""
+
+
 def outline_of(top: Translator) -> Outline:
     """Return the outline of a stack, without I/O. It omits the nodes that glusterd chooses."""
     made = dict[Translator, Outline]()
     for node in children_first(top):
         below = () if node.has_other_users else tuple(made[child] for child in node.below)
-        remote = implementation_of(node, Remote)
+        remote = implementation_of(node, Outlined)
         made[node] = Outline(node.name, placement_of(node), below, None if remote is None else remote.served_outline)
     return made[top]
 

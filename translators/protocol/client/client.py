@@ -63,7 +63,7 @@ from volgraph.graph.features import (
     unresolved,
 )
 from volgraph.graph.options import Converted
-from volgraph.graph.placement import Outline
+from volgraph.graph.placement import Outline, Outlined
 from volgraph.graph.runtime.seams import monotonic_here
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of
 from volgraph.graph.status.text import advice
@@ -129,7 +129,7 @@ OF_CLUSTER = re.compile(r"([A-Za-z0-9_-]+)-client-[0-9]+")
 
 
 @attrs.define(eq=False, repr=False)
-class Client(Translator, Remote, Diagnosable, LockKeeper):
+class Client(Translator, Remote, Outlined, Diagnosable, LockKeeper):
     """A volume that another process serves over the GlusterFS 4.x protocol.
 
         volume far
