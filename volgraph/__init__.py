@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from .opening import open
     from .sharing.export import to_spec
     from .sync.volume import VolumeSync
-    from .trash import TrashItem
+    from .trash import RestoredItems, TrashItem
     from .volspec import Spec, SpecError, load, parse
     from .volume import Volume
 
@@ -61,6 +61,7 @@ _HOMES = {
     **dict.fromkeys(("connect", "connect_sync", "open_sync"), ".connecting"),
     "open": ".opening",
     "to_spec": ".sharing.export",
+    "RestoredItems": ".trash",
     "TrashItem": ".trash",
     **dict.fromkeys(("Spec", "SpecError", "load", "parse"), ".volspec"),
     **dict.fromkeys(("HealItem", "HealReport"), ".graph.healing"),
@@ -85,6 +86,7 @@ __all__ = [
     "NodeStatus",
     "ProtocolError",
     "ReadyReply",
+    "RestoredItems",
     "Seams",
     "Spec",
     "SpecError",

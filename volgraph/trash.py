@@ -1,26 +1,54 @@
 """Listing, restoring and emptying the trash of a volume.
 
-These work through the volume's file methods, with the caller's permissions, wherever the `features/trash` node runs.
+These use ordinary fops, wherever the `features/trash` node runs. Users control what is in their own trash, so root
+restores their items with their credentials, addresses objects by gfid, and believes only sealed records.
 """
 
 from __future__ import annotations
 
 import errno
+import heapq
 import os
+import pwd
 import stat as mode_bits
-from collections.abc import Callable, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import TypeAlias
 
+import attrs
+
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, NewAttributes, Translator, fail
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import with_remedies
-from volgraph.translators.features.trash import BATCH_SECONDS, DIRECTORY_KEY, REMOVED_DIRECTORY_KEY, batch_time
+from volgraph.translators.features.trash import (
+    ACL_KEYS,
+    BATCH_SECONDS,
+    DIRECTORY_KEY,
+    RECORD_KEY,
+    REMOVED_DIRECTORY_KEY,
+    Record,
+    RecordKind,
+    batch_name,
+    batch_time,
+    expired_time,
+    is_sealed,
+    prefixes,
+    remove_xattrs,
+    write_record,
+)
 
-from .errors import StrPath
-from .vfs.dirs import stat_result
+from .errors import StrPath, at_path
+from .vfs.dirs import with_attributes
 from .vfs.file_ops import VolumeFiles
+
+PAUSE_SECONDS = 60.0
+"""A longer pause before a batch separates the removal of a directory from earlier removals in it."""
+JOURNAL_SUFFIXES = ("journal", "wal", "shm")
+"""SQLite applies `NAME-SUFFIX` to the database `NAME`, even if it belongs to another version."""
+GONE = (errno.ENOENT, errno.ESTALE)
 
 Time: TypeAlias = datetime | float
 """A `datetime`, which is local time unless it has a zone, or seconds since the epoch."""
@@ -28,14 +56,14 @@ Time: TypeAlias = datetime | float
 
 @frozen
 class TrashItem:
-    """One version of a file in the trash, or a removed directory."""
+    """One version of a file in the trash, a removed directory, or a removed hard link."""
 
     path: str
     """The path that it had."""
     time: float
     """When it was removed or overwritten, in seconds since the epoch. After a heal this may be off by a minute."""
     location: str
-    """Its path in the trash, where it can be read."""
+    """Its path in the trash, where a file can be read."""
     mode: int
     """The file type and permission bits."""
     uid: int
@@ -43,15 +71,31 @@ class TrashItem:
     size: int
     mtime: float
     """When its contents were last modified."""
+    removed_by: int = 0
+    """The uid of the user whose trash holds it."""
+    is_link: bool = False
+    """Whether it was one of several names of a file. The trash then has only a record of size 0, not the contents."""
 
     @property
     def is_dir(self) -> bool:
         return mode_bits.S_ISDIR(self.mode)
 
 
-async def list_items(volume: VolumeFiles, path: StrPath, since: Time | None) -> list[TrashItem]:
+class RestoredItems(list[TrashItem]):
+    """The list of items that a restore brought back, with what it did not."""
+
+    left_out: Sequence[TrashItem] = ()
+    """Items that stay in the trash: those not removed together with their directory, and outdated database journals."""
+    inexact: Sequence[str] = ()
+    """The new directories whose former permissions are unknown or could not be set. They give others no more access."""
+
+
+async def list_items(
+    volume: VolumeFiles, path: StrPath, since: Time | None, user: int | None = None, links: bool = False
+) -> list[TrashItem]:
     """Implement `Volume.list_trash`."""
-    return _since((await _scan(volume, path)).items, since)
+    entries = _since((await _scan(volume, path, user)).entries, since)
+    return [entry.item for entry in entries if links or not entry.item.is_link]
 
 
 async def restore(
@@ -60,42 +104,27 @@ async def restore(
     as_of: Time | None,
     to: StrPath | None,
     on_error: Callable[[OSError], object] | None,
-) -> list[TrashItem]:
+    user: int | None = None,
+) -> RestoredItems:
     """Implement `Volume.restore_trash`."""
-    scan = await _scan(volume, path)
-    if not scan.items:
+    scan = await _scan(volume, path, user)
+    if not scan.entries:
         raise OSError(errno.ENOENT, "Not in the trash", volume._caller.named(scan.top))
-    versions = scan.items if as_of is None else reversed(_since(scan.items, as_of))
-    chosen = {item.path: item for item in versions}  # the last of each path
-    restorer = _Restorer(volume, scan, None if to is None else _normal(to), None if as_of is None else _seconds(as_of))
-    restored = []
-    if to is not None:
-        await volume.makedirs(to, exist_ok=True)
-    try:
-        for _, item in sorted(chosen.items()):
-            try:
-                if await restorer.restore(item):
-                    restored.append(item)
-            except OSError as error:
-                if on_error is None or error.errno == errno.ENOTCONN:
-                    raise
-                on_error(error)
-    finally:
-        await restorer.finish_directories()
-    await scan.drop(restored)
-    return restored
+    plan = _plan(scan, None if as_of is None else _seconds(as_of))
+    return await _Restorer(volume, scan, plan, None if to is None else _normal(to), on_error).run()
 
 
 async def empty(volume: VolumeFiles, path: StrPath, older_than: float | None) -> list[TrashItem]:
     """Implement `Volume.empty_trash`."""
-    scan, now = await _scan(volume, path), volume.graph.seams.clock.time_ns() / 1e9
-    items = [item for item in scan.items if older_than is None or item.time <= now - older_than]
-    for item in items:
-        if not item.is_dir:
+    caller, now = volume._caller, volume.graph.seams.clock.time_ns() / 1e9
+    scan = await _scan(volume, path, caller.call.uid)
+    entries = [entry for entry in scan.entries if older_than is None or entry.item.time <= now - older_than]
+    for entry in entries:
+        if entry.record is None:
             with suppress(FileNotFoundError):  # it has just expired
-                await volume.unlink(item.location)
-    await scan.drop(items)
-    return items
+                await caller.wind(caller.top.unlink, caller.call, await scan.locate(entry))
+    await scan.drop(entries)
+    return [entry.item for entry in entries]
 
 
 def _normal(path: StrPath) -> str:
@@ -106,93 +135,196 @@ def _seconds(time: Time) -> float:
     return time.timestamp() if isinstance(time, datetime) else time
 
 
-def _since(items: list[TrashItem], time: Time | None) -> list[TrashItem]:
-    return items if time is None else [item for item in items if item.time >= _seconds(time)]
+def _since(entries: list[_Entry], time: Time | None) -> list[_Entry]:
+    return entries if time is None else [entry for entry in entries if entry.item.time >= _seconds(time)]
 
 
 # --- reading the trash ------------------------------------------------------------------------------------------------
 
 
+@frozen
+class _Batch:
+    name: str
+    start: float
+    location: str
+    user: int
+    home: Gfid
+    call: Call
+    """The credentials with which its items are restored."""
+
+
+@define(eq=False)
+class _Entry:
+    """An item, with how it is stored."""
+
+    item: TrashItem
+    batch: _Batch
+    loc: Loc
+    ctime: float
+    record: Record | None
+    """None for a file."""
+    is_trusted: bool
+    """Whether it is the caller's own, or a sealed record."""
+
+    @property
+    def order(self) -> tuple[float, str]:
+        return self.item.time, self.batch.name
+
+
 @define
 class _Scan:
-    """The caller's items at or below `top`."""
+    """The items at or below `top`."""
 
     volume: VolumeFiles
     top: str
-    home: str
-    items: list[TrashItem] = field(factory=list)
-    """Oldest first."""
-    directories: dict[str, TrashItem] = field(factory=dict)
-    """By location, the removed directories among the items and above `top`, oldest first."""
+    entries: list[_Entry] = field(factory=list)
+    """Oldest batch first."""
+    removed: dict[str, list[_Entry]] = field(factory=dict)
+    """By path, the removed directories among the entries and above `top`."""
+    copies: dict[str, Gfid] = field(factory=dict)
+    """The trusted `COPY` records: from a removed file's gfid, as text, to that of its copy."""
+    expired: float = float("-inf")
+    """The start of the latest batch from which items below `top` have expired."""
+    _directories: dict[str, Loc] = field(factory=dict)
+    """By location."""
+    _records: set[str] = field(factory=set)
+    """The locations of the directories that hold a record."""
 
-    async def add_batch(self, name: str, start: float) -> None:
-        """Descend to `top` and walk the tree there, without following symlinks."""
-        batch, path = f"{self.home}/{name}", ""
-        found = await self.volume.lstat(batch)
-        for component in filter(None, self.top.split("/")):
-            if not mode_bits.S_ISDIR(found.st_mode):
-                return
-            await self._item(batch, path, found, start)
-            path = f"{path}/{component}"
-            found = await self.volume.lstat(batch + path)
-        todo = [(path, found)]
+    async def listing(self, directory: Gfid) -> list[tuple[bytes, Iatt]]:
+        return sorted((await with_attributes(self.volume._caller, directory)).whole(), key=lambda entry: entry[0])
+
+    async def add_batch(self, batch: _Batch, iatt: Iatt) -> None:
+        """Descend to `top` and walk the tree there."""
+        descent = os.fsencode(self.top.rstrip("/")).split(b"/")[1:]
+        todo = [("", Loc(iatt.gfid, batch.home, batch.name.encode()), iatt)]
         while todo:
-            path, found = todo.pop()
-            if item := await self._item(batch, path, found, start):
-                self.items.append(item)
-            if mode_bits.S_ISDIR(found.st_mode):
-                entries = [(f"{path}/{each.name}", each.iatt) async for each in self.volume.scandir(batch + path)]
-                todo += [(below, stat_result(iatt)) for below, iatt in sorted(entries, reverse=True)]
+            path, loc, iatt = todo.pop()
+            ahead = descent[path.count("/") :]
+            try:
+                if path and (entry := await self._read(batch, path, loc, iatt)) and not ahead:
+                    self.entries.append(entry)
+                if not iatt.is_dir:
+                    continue
+                self._directories[batch.location + path] = loc
+                if ahead:
+                    below = [(ahead[0], (await self.volume._paths.child(iatt.gfid, ahead[0])).found)]
+                else:
+                    below = await self.listing(iatt.gfid)
+            except OSError as error:
+                if error.errno in GONE:  # the batch lacks the path, or it has just expired
+                    continue
+                caller = self.volume._caller
+                at_path(caller.explained(error), caller.named(batch.location + path))
+                raise
+            for name, each in reversed(below):
+                todo.append((f"{path}/{os.fsdecode(name)}", Loc(each.gfid, iatt.gfid, name), each))
 
-    async def _item(self, batch: str, path: str, found: os.stat_result, start: float) -> TrashItem | None:
-        """Return the item at a path in a batch, or None for a directory that only holds others."""
-        if not path:
+    async def _read(self, batch: _Batch, path: str, loc: Loc, iatt: Iatt) -> _Entry | None:
+        """Return the entry at a path in a batch, or None for a directory that is no item."""
+        location, is_trusted = batch.location + path, batch.call.uid == self.volume._caller.call.uid
+        ctime = iatt.ctime_ns / 1e9
+        time = min(max(ctime, batch.start), batch.start + BATCH_SECONDS)
+        if not iatt.is_dir:
+            mtime = iatt.mtime_ns / 1e9
+            item = TrashItem(path, time, location, iatt.mode, iatt.uid, iatt.gid, iatt.size, mtime, batch.user)
+            return _Entry(item, batch, loc, ctime, None, is_trusted)
+        xattrs = await self._xattrs(iatt.gfid)
+        if path == self.top and (expired := expired_time(xattrs)) is not None:
+            self.expired = max(self.expired, expired)
+        if (record := Record.read(xattrs)) is None:
             return None
-        location, time = batch + path, min(max(found.st_ctime, start), start + BATCH_SECONDS)
-        if not mode_bits.S_ISDIR(found.st_mode):
-            owner = found.st_uid, found.st_gid
-            return TrashItem(path, time, location, found.st_mode, *owner, found.st_size, found.st_mtime)
+        self._records.add(location)
+        is_trusted = is_trusted or is_sealed(record, batch.user, path, xattrs)
+        if record.kind is RecordKind.COPY:
+            if is_trusted:
+                self.copies[os.path.basename(path)] = record.gfid
+            return None
+        time, is_link = max(record.time_ns / 1e9 or time, batch.start), record.kind is RecordKind.LINK
+        mtime = record.mtime_ns / 1e9 if is_link else time
+        item = TrashItem(path, time, location, record.mode, record.uid, record.gid, 0, mtime, batch.user, is_link)
+        entry = _Entry(item, batch, loc, time, record, is_trusted)
+        if item.is_dir:
+            self.removed.setdefault(path, []).append(entry)
+        return entry
+
+    async def _xattrs(self, gfid: Gfid) -> Mapping[str, bytes]:
+        caller = self.volume._caller
         try:
-            mode, uid, gid = (await self.volume.getxattr(location, REMOVED_DIRECTORY_KEY)).split()
-            item = TrashItem(
-                path, time, location, mode_bits.S_IFDIR | int(mode, 8) & 0o7777, int(uid), int(gid), 0, time
-            )
-        except ValueError:
-            return None
+            return (await caller.wind(caller.top.getxattr, caller.call, Loc(gfid), None)).values
         except OSError as error:
             if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
                 raise
-            return None
-        self.directories[location] = item
-        return item
+            return {}
 
-    async def drop(self, items: Iterable[TrashItem]) -> None:
-        """Clean up after items that have left the trash: the records of directories, and directories left empty."""
-        parents = set[str]()
-        for item in items:
-            if self.directories.pop(item.location, None):
-                with suppress(FileNotFoundError):
-                    await self.volume.removexattr(item.location, REMOVED_DIRECTORY_KEY)
-            directory = item.location if item.is_dir else os.path.dirname(item.location)
-            while directory != self.home and directory not in parents:
-                parents.add(directory)
-                directory = os.path.dirname(directory)
-        for directory in sorted(parents - self.directories.keys(), reverse=True):
+    def removal_of(self, directory: str, entry: _Entry) -> _Entry | None:
+        """Return the removal of the directory that contained an entry: the first at that path after the entry's own."""
+        batch = entry.batch
+        removals = [
+            each for each in self.removed.get(directory, ()) if each.is_trusted or each.batch.user == batch.user
+        ]
+        later = [each for each in removals if each.batch is batch] or [
+            each
+            for each in removals
+            if each.order >= entry.order or (each.batch.user == batch.user and each.batch.name > batch.name)
+        ]
+        return min(later, key=lambda each: each.order, default=None)
+
+    async def locate(self, entry: _Entry) -> Loc:
+        """Check that a file is still in the trash. The lookup also shows its path to the trash node."""
+        if (await self.volume._find(entry.item.location, False)).gfid != entry.loc.gfid:
+            raise fail(errno.ENOENT)
+        return entry.loc
+
+    async def drop(self, entries: Iterable[_Entry]) -> None:
+        """Clean up after items that have left the trash: their records, and directories left empty."""
+        caller, parents = self.volume._caller, dict[str, Call]()
+        for entry in entries:
+            location, call = entry.item.location, entry.batch.call
+            if location in self._records:
+                self._records.remove(location)
+                try:
+                    await remove_xattrs(caller.top, call, entry.loc.gfid, (REMOVED_DIRECTORY_KEY, RECORD_KEY))
+                except OSError as error:
+                    if error.errno not in GONE:
+                        raise
+            parents |= {each: call for each in prefixes(location) if each in self._directories}
+        for location in sorted(parents.keys() - self._records, reverse=True):
             with suppress(OSError):  # it holds other items
-                await self.volume.rmdir(directory)
+                await caller.wind(caller.top.rmdir, parents[location], self._directories[location])
 
 
-async def _scan(volume: VolumeFiles, path: StrPath) -> _Scan:
-    scan = _Scan(volume, _normal(path), f"/{await _directory_name(volume)}/{volume._caller.call.uid}")
-    try:
-        names = await volume.listdir(scan.home)
-    except FileNotFoundError:
-        names = []
-    for name in sorted(names):
-        if (start := batch_time(name)) is not None:
-            with suppress(FileNotFoundError):  # it lacks the path, or has just expired
-                await scan.add_batch(name, start)
+async def _scan(volume: VolumeFiles, path: StrPath, user: int | None) -> _Scan:
+    """Read the items of `user`. The default is the caller, or every user if that is root."""
+    scan, trash, own = _Scan(volume, _normal(path)), f"/{await _directory_name(volume)}", volume._caller.call
+    users = [own.uid if user is None else user]
+    if user is None and own.uid == 0:
+        with suppress(FileNotFoundError):
+            users = sorted({int(name) for name in await volume.listdir(trash) if name.isascii() and name.isdigit()})
+    batches, calls = list[tuple[_Batch, Iatt]](), {own.uid: own}
+    for uid in users:
+        with suppress(FileNotFoundError):
+            home = await volume._find(f"{trash}/{uid}", False)
+            for each in [each async for each in volume.scandir(f"{trash}/{uid}")] if home.is_dir else ():
+                if (start := batch_time(each.name)) is not None:
+                    # Root acts as whoever can have written to the batch.
+                    writer = home if home.uid else each.iatt
+                    actor = own.uid or writer.uid
+                    if actor not in calls:
+                        calls[actor] = _credentials(own, actor, writer.gid)
+                    batches.append((_Batch(each.name, start, each.path, uid, home.gfid, calls[actor]), each.iatt))
+    for batch, iatt in sorted(batches, key=lambda pair: pair[0].name):
+        await scan.add_batch(batch, iatt)
     return scan
+
+
+def _credentials(own: Call, uid: int, gid: int) -> Call:
+    """Return a call as a user with their present groups, or with only `gid` if this machine does not know the user."""
+    try:
+        account = pwd.getpwuid(uid)
+    except KeyError:
+        return attrs.evolve(own, uid=uid, gid=gid, groups=())
+    groups = tuple(os.getgrouplist(account.pw_name, account.pw_gid))
+    return attrs.evolve(own, uid=uid, gid=account.pw_gid, groups=groups)
 
 
 async def _directory_name(volume: VolumeFiles) -> str:
@@ -206,6 +338,71 @@ async def _directory_name(volume: VolumeFiles) -> str:
     raise missing
 
 
+# --- choosing what to restore -----------------------------------------------------------------------------------------
+
+
+@define
+class _Plan:
+    as_of: float | None
+    chosen: dict[str, _Entry]
+    """One version of each path."""
+    left_out: list[_Entry] = field(factory=list)
+    removal: _Entry | None = None
+    """The removal of the directory `top`, if the restore undoes that."""
+    is_incomplete: bool = False
+    """Whether part of that removal has expired."""
+
+
+def _plan(scan: _Scan, as_of: float | None) -> _Plan:
+    versions = defaultdict[str, dict[int, list[_Entry]]](dict)
+    for entry in _since(scan.entries, as_of):
+        versions[entry.item.path].setdefault(entry.batch.user, []).append(entry)
+    plan = _Plan(as_of, {})
+    for path, by_user in sorted(versions.items()):
+        # A heal changes times, so they decide only between users, whose batches overlap.
+        history = list(heapq.merge(*by_user.values(), key=lambda entry: entry.order))
+        plan.chosen[path] = history[-1 if as_of is None else 0]
+    removal = plan.chosen.get(scan.top)
+    if as_of is None and removal is not None and removal.item.is_dir:
+        start = _start_of(removal, plan.chosen.values())
+        plan.removal, plan.is_incomplete = removal, scan.expired + BATCH_SECONDS >= start
+        scratch = {gfid for entry in plan.chosen.values() if entry.record for gfid in entry.record.scratch}
+        plan.left_out = [
+            entry
+            for entry in plan.chosen.values()
+            if _end_of(entry, removal) < start or entry.loc.gfid in scratch or _is_orphan(entry, scan, plan)
+        ]
+        for entry in plan.left_out:
+            del plan.chosen[entry.item.path]
+    return plan
+
+
+def _end_of(entry: _Entry, removal: _Entry) -> float:
+    """Return when an entry was stored. A large copy can finish long after its batch has ended."""
+    return max(entry.item.time, entry.ctime) if entry.ctime <= removal.item.time else entry.item.time
+
+
+def _start_of(removal: _Entry, entries: Iterable[_Entry]) -> float:
+    """Return a time in the last pause before a directory was removed, however long it took to empty it."""
+    start = removal.batch.start - PAUSE_SECONDS
+    for entry in sorted(entries, key=lambda entry: -_end_of(entry, removal)):
+        if _end_of(entry, removal) >= start:
+            start = min(start, entry.batch.start - PAUSE_SECONDS)
+    return start
+
+
+def _is_orphan(entry: _Entry, scan: _Scan, plan: _Plan) -> bool:
+    """Return whether an entry was in an earlier directory than the object that is restored at that path."""
+    ancestors = [plan.chosen[path] for path in prefixes(entry.item.path)[:-1] if path in plan.chosen]
+    return any(not each.item.is_dir or scan.removal_of(each.item.path, entry) not in (None, each) for each in ancestors)
+
+
+def _permissions(removal: _Entry | None) -> object:
+    if removal is None or (record := removal.record) is None:
+        return None
+    return record.mode, record.uid, record.gid, *map(record.xattrs.get, ACL_KEYS)
+
+
 # --- restoring --------------------------------------------------------------------------------------------------------
 
 
@@ -213,64 +410,263 @@ async def _directory_name(volume: VolumeFiles) -> str:
 class _Restorer:
     volume: VolumeFiles
     scan: _Scan
+    plan: _Plan
     to: str | None
-    as_of: float | None
-    _removed: dict[str, TrashItem] = field(init=False)
-    """The latest record of each removed directory, by path."""
-    _ready: set[str] = field(init=False)
-    """The original paths whose directories exist at their destinations."""
-    _created: list[tuple[str, TrashItem]] = field(init=False, factory=list)
+    on_error: Callable[[OSError], object] | None
+    _base: str = field(init=False, default="/")
+    """The original path that corresponds to `to`."""
+    _base_gfid: Gfid = field(init=False, default=ROOT_GFID)
+    _is_base_new: bool = field(init=False, default=False)
+    _below: dict[str, list[_Entry]] = field(init=False, factory=dict)
+    """The chosen entries at or below each path."""
+    _reached: dict[tuple[int, str], Gfid] = field(init=False, factory=dict)
+    """By uid and original path, the destination directories that this user has been able to look up."""
+    _final_modes: list[tuple[Call, Gfid, int]] = field(init=False, factory=list)
+    """The modes that deny a directory's owner access, and so are set last."""
+    _restored: dict[str, _Entry] = field(init=False, factory=dict)
+    _live: set[Gfid] = field(init=False, factory=set)
+    """The files that have been restored."""
+    _inexact: list[str] = field(init=False, factory=list)
+    _losses: list[OSError] = field(init=False, factory=list)
+    """What no retry can restore. It is reported last, so that it does not stop the rest."""
+    _whole_trash: _Scan | None = field(init=False, default=None)
+    _trashed_files: dict[Gfid, _Entry] = field(init=False, factory=dict)
 
-    def __attrs_post_init__(self) -> None:
-        self._removed = {item.path: item for item in self.scan.directories.values()}
-        self._ready = {"/" if self.to is None else os.path.dirname(self.scan.top)}
+    @property
+    def _top(self) -> Translator:
+        return self.volume._caller.top
 
-    async def restore(self, item: TrashItem) -> bool:
-        """Put an item back. Return False if what is at its destination stays."""
-        destination = self._destination(item.path)
-        present = await self._lstat(destination)
-        if present is not None and not self._replaces(item, present):
-            return False
-        await self._make_directories(item.path if item.is_dir else os.path.dirname(item.path))
-        if not item.is_dir:
-            await self.volume.rename(item.location, destination)  # the trash keeps what this replaces
-        return True
+    @property
+    def _own(self) -> Call:
+        return self.volume._caller.call
 
-    def _replaces(self, item: TrashItem, present: os.stat_result) -> bool:
-        if item.is_dir:
-            return False
-        if self.as_of is None:
-            return item.path == self.scan.top
-        return not present.st_mtime <= self.as_of < item.mtime  # otherwise the present file is the one from that time
+    async def run(self) -> RestoredItems:
+        plan, has_failed = self.plan, False
+        await self._prepare()
+        try:
+            for entry in sorted(plan.chosen.values(), key=lambda entry: entry.item.is_link):
+                try:
+                    if await self._restore(entry):
+                        self._restored[entry.item.path] = entry
+                except OSError as error:
+                    has_failed = True
+                    self._report(self._explained(error, entry))
+        finally:
+            for call, gfid, mode in reversed(self._final_modes):
+                await self._top.setattr(call, Loc(gfid), NewAttributes(mode))
+        done = [entry for entry in self._restored.values() if entry is not plan.removal]
+        if plan.removal is not None and not has_failed:  # a retry needs the record to leave out the same items
+            done.append(plan.removal)
+        await self.scan.drop(done)
+        if plan.is_incomplete:
+            self._add_loss("Part of this directory has expired from the trash", self.scan.top)
+        for loss in self._losses:
+            self._report(loss)
+        items = RestoredItems(self._restored[path].item for path in sorted(self._restored))
+        items.left_out, items.inexact = [entry.item for entry in plan.left_out], self._inexact
+        return items
+
+    async def _prepare(self) -> None:
+        for path, entry in self.plan.chosen.items():
+            for each in prefixes(path):
+                self._below.setdefault(each, []).append(entry)
+        if self.to is not None:
+            if not await self.volume.isdir(self.to):
+                await self.volume.makedirs(self.to, 0o700)
+                self._is_base_new = True
+            self._base, self._base_gfid = os.path.dirname(self.scan.top), (await self.volume._find(self.to, True)).gfid
+
+    def _explained(self, error: OSError, entry: _Entry) -> OSError:
+        if isinstance(error, PermissionError) and (uid := entry.batch.call.uid) != self._own.uid:
+            hint = f"this item is restored with the permissions of user {uid}; restore it to a new directory with --to"
+            with_remedies(error, [Remedy(hint)])
+        caller = self.volume._caller
+        return at_path(caller.explained(error), caller.named(self._destination(entry.item.path)))
+
+    def _report(self, error: OSError) -> None:
+        if self.on_error is None or error.errno == errno.ENOTCONN:
+            raise error
+        self.on_error(error)
+
+    def _add_loss(self, message: str, path: str) -> None:
+        self._losses.append(OSError(errno.ENOENT, message, self.volume._caller.named(path)))
 
     def _destination(self, path: str) -> str:
-        if self.to is None:
-            return path
-        return os.path.normpath(os.path.join(self.to, os.path.relpath(path, os.path.dirname(self.scan.top))))
+        return os.path.normpath(os.path.join(self.to or "/", os.path.relpath(path, self._base)))
 
-    async def _lstat(self, path: str) -> os.stat_result | None:
+    def _actor(self, entry: _Entry, path: str) -> Call:
+        """Return who creates `path` for an entry: its user, unless the caller chose the name or alone can reach it."""
+        is_callers = self._is_base_new or (self.to is not None and path == self.scan.top)
+        return self._own if is_callers else entry.batch.call
+
+    def _making(self, call: Call) -> Call:
+        return call.with_xdata({"gfid-req": self.volume.graph.seams.new_gfid()})
+
+    async def _lookup(self, call: Call, loc: Loc) -> Iatt | None:
         try:
-            return await self.volume.lstat(path)
+            return (await self.volume._caller.wind(self._top.lookup, self._making(call), loc)).iatt
         except FileNotFoundError:
             return None
 
-    async def _make_directories(self, path: str) -> None:
-        """Create the destination of a directory and its ancestors. Removed ones stay private until the end."""
-        missing = []
-        while path not in self._ready:
-            missing.append(path)
-            path = os.path.dirname(path)
-        for each in reversed(missing):
-            destination, removed = self._destination(each), self._removed.get(each)
-            with suppress(FileExistsError):
-                await self.volume.mkdir(destination, 0o777 if removed is None else 0o700)
-                if removed is not None:
-                    self._created.append((destination, removed))
-            self._ready.add(each)
+    async def _restore(self, entry: _Entry) -> bool:
+        """Put an item back. Return False if it stays in the trash."""
+        item, call = entry.item, self._actor(entry, entry.item.path)
+        with suppress(FileNotFoundError):  # as the caller: the user needs no access to what stays
+            if not self._replaces(item, await self.volume._find(self._destination(item.path), False)):
+                return False
+        if item.is_dir:
+            await self._directory(entry, item.path)
+            return True
+        if await self._is_outdated_journal(item):
+            self.plan.left_out.append(entry)
+            return False
+        gfid = await self._link_target(entry) if item.is_link else entry.loc.gfid
+        if gfid is None:
+            self._add_loss("The file that this hard link named no longer exists", item.path)
+            return False
+        parent, name = os.path.split(item.path)
+        place = Loc(parent=await self._directory(entry, parent), name=os.fsencode(name))
+        if (present := await self._lookup(call, place)) is not None:
+            if present.gfid == gfid or not self._replaces(item, present):
+                return False
+            place.gfid, call = present.gfid, entry.batch.call
+        if item.is_link:
+            await self._link(entry, gfid, call, place)
+        else:
+            await self._top.rename(call, await self.scan.locate(entry), place)  # the trash keeps what this replaces
+        self._live.add(gfid)
+        return True
 
-    async def finish_directories(self) -> None:
-        """Give the created directories their former owners and modes, which may forbid writing to them."""
-        for destination, removed in reversed(self._created):
-            with suppress(PermissionError):
-                await self.volume.chown(destination, removed.uid, removed.gid)
-            await self.volume.chmod(destination, mode_bits.S_IMODE(removed.mode))
+    def _replaces(self, item: TrashItem, present: Iatt) -> bool:
+        if item.is_dir:
+            return False
+        if self.plan.as_of is None:
+            return item.path == self.scan.top
+        is_from_that_time = present.mtime_ns / 1e9 <= self.plan.as_of < item.mtime
+        return not is_from_that_time
+
+    async def _is_outdated_journal(self, item: TrashItem) -> bool:
+        """Return whether an item would be the journal of a database that it was not removed with."""
+        path, _, suffix = item.path.rpartition("-")
+        if suffix not in JOURNAL_SUFFIXES or item.path == self.scan.top:
+            return False
+        destination = self._destination(path)
+        if not await self.volume.isfile(destination):
+            return False
+        if (database := self._restored.get(path)) is None:
+            return True
+        is_older = max(item.time, item.mtime) < database.item.mtime
+        is_newer = self.plan.removal is None and item.mtime > database.item.time + PAUSE_SECONDS
+        return is_older or is_newer
+
+    # --- directories --------------------------------------------------------------------------------------------------
+
+    async def _directory(self, entry: _Entry, path: str) -> Gfid:
+        """Find or create the destination of a directory and its ancestors, without following symlinks."""
+        gfid = self._base_gfid
+        for each in prefixes(path)[len(prefixes(self._base)) :]:
+            call = self._actor(entry, each)
+            if (call.uid, each) not in self._reached:
+                loc = Loc(parent=gfid, name=os.fsencode(os.path.basename(each)))
+                found = await self._lookup(call, loc) or await self._make_directory(call, loc, each)
+                if not found.is_dir:
+                    raise fail(errno.ENOTDIR)
+                self._reached[call.uid, each] = found.gfid
+            gfid = self._reached[call.uid, each]
+        return gfid
+
+    async def _make_directory(self, call: Call, loc: Loc, path: str) -> Iatt:
+        """Create a directory with the permissions that protected all of its items, or else a private one."""
+        if call.uid != self._own.uid:
+            await self._top.access(call, Loc(loc.parent), os.W_OK | os.X_OK)
+        made = (await self._top.mkdir(self._making(self._own), loc, 0o700, 0)).iatt
+        await remove_xattrs(self._top, self._own, made.gfid, ACL_KEYS)  # inherited from its parent
+        entries = self._below[path]
+        removals = list(dict.fromkeys(self.scan.removal_of(path, entry) for entry in entries))
+        removal = removals[0] if len(set(map(_permissions, removals))) == 1 else None
+        user, setter = entries[0].batch.call, self._own
+        if removal is None or not removal.is_trusted:
+            if any(entry.batch.call.uid != user.uid for entry in entries):
+                removal = None
+            elif user.uid != self._own.uid:
+                await self._chown(self._own, made.gfid, user.uid, user.gid)
+                setter = user
+        record = None if removal is None else removal.record
+        if record is None or not await self._set_permissions(setter, made.gfid, record):
+            self._inexact.append(self._destination(path))
+        return made
+
+    async def _set_permissions(self, call: Call, gfid: Gfid, record: Record) -> bool:
+        """Apply a record to a private directory, and return whether exactly. Without its group it stays private."""
+        has_owner = await self._chown(call, gfid, record.uid, record.gid)
+        if not has_owner and not await self._chown(call, gfid, None, record.gid):
+            return False
+        for key in sorted(record.xattrs, reverse=True):  # the access ACL is last: it may deny writing the others
+            await self._top.setxattr(call, Loc(gfid), {key: record.xattrs[key]})
+        mode = mode_bits.S_IMODE(record.mode)
+        await self._top.setattr(call, Loc(gfid), NewAttributes(mode | 0o700))
+        if mode & 0o700 != 0o700:
+            self._final_modes.append((call, gfid, mode))
+        return has_owner and record.exact
+
+    async def _chown(self, call: Call, gfid: Gfid, uid: int | None, gid: int) -> bool:
+        try:
+            await self._top.setattr(call, Loc(gfid), NewAttributes(uid=uid, gid=gid))
+        except PermissionError:
+            return False
+        return True
+
+    # --- hard links ---------------------------------------------------------------------------------------------------
+
+    async def _link_target(self, entry: _Entry) -> Gfid | None:
+        """Return the file that a removed link named, or the copy that the trash made of it. None if both are gone."""
+        assert entry.record is not None
+        if not entry.is_trusted:
+            raise OSError(errno.EINVAL, f"Only user {entry.batch.user} can restore this hard link")
+        gfid, seen = entry.record.gfid, {NULL_GFID}
+        while gfid not in seen:
+            if gfid in self._live:
+                return gfid
+            seen.add(gfid)
+            if self._whole_trash is None:
+                self._whole_trash = await _scan(self.volume, "/", None)
+                self._trashed_files = {each.loc.gfid: each for each in self._whole_trash.entries if not each.record}
+            try:
+                if (await self._top.lookup(self._own, Loc(gfid))).iatt.nlink:
+                    return gfid
+            except OSError as error:
+                if error.errno not in GONE:
+                    raise
+            gfid = self._whole_trash.copies.get(gfid.text, NULL_GFID)
+        return None
+
+    def _temporary(self, batch: _Batch) -> Loc:
+        seams = self.volume.graph.seams
+        name = batch_name(seams.clock.time_ns() // 1000, seams.random)
+        return Loc(parent=batch.home, name=f"{name}.partial".encode())
+
+    async def _link(self, entry: _Entry, gfid: Gfid, call: Call, place: Loc) -> None:
+        """Link a file into the trash, and move it from there like any other item."""
+        temporary = self._temporary(entry.batch)
+        made = await self._top.link(self._own, Loc(gfid), temporary)
+        temporary.gfid = gfid
+        try:
+            await self._top.rename(call, temporary, place)
+        except OSError:
+            with suppress(OSError):  # otherwise it expires
+                await self._top.unlink(self._own, temporary)
+            raise
+        if (trashed := self._trashed_files.pop(gfid, None)) is not None:
+            await self._replace_by_record(trashed, made.iatt)
+
+    async def _replace_by_record(self, entry: _Entry, file: Iatt) -> None:
+        """Turn the item of a file that has a name again into the record of a link.
+
+        Otherwise the next removal would not be that of its last name, and the file would expire with this older item.
+        """
+        batch, temporary = entry.batch, self._temporary(entry.batch)
+        record = Record.of(RecordKind.LINK, max(int(entry.item.time * 1e9), 0), file)
+        temporary.gfid = (await self._top.mkdir(self._making(batch.call), temporary, 0o700, 0)).iatt.gfid
+        await write_record(self._top, self._own, Loc(temporary.gfid), record, batch.user, entry.item.path)
+        await self._top.unlink(batch.call, await self.scan.locate(entry))
+        await self._top.rename(batch.call, temporary, Loc(parent=entry.loc.parent, name=entry.loc.name))

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from .admin import Admin
     from .admin.health import Health
     from .copy import Choose, CopyCount, OnError, Progress
-    from .trash import Time, TrashItem
+    from .trash import RestoredItems, Time, TrashItem
 
 
 class Volume(VolumeFiles):
@@ -139,14 +139,18 @@ class Volume(VolumeFiles):
 
     # --- trash -----------------------------------------------------------------------------------------------------
 
-    async def list_trash(self, path: StrPath = "/", *, since: Time | None = None) -> list[TrashItem]:
+    async def list_trash(
+        self, path: StrPath = "/", *, since: Time | None = None, user: int | None = None, links: bool = False
+    ) -> list[TrashItem]:
         """Return the caller's items in the trash that were at or below `path`, oldest batch first.
 
-        `since` is a `datetime` or seconds since the epoch. Raise EOPNOTSUPP if the volume has no `features/trash`.
+        `since` is a `datetime` or seconds since the epoch. Root gets the items of all users, or those of the uid
+        `user`. `links` includes removed hard links, which cannot be read at their `location`. Raise EOPNOTSUPP if the
+        volume has no `features/trash`.
         """
         from . import trash
 
-        return await trash.list_items(self, path, since)
+        return await trash.list_items(self, path, since, user, links)
 
     async def restore_trash(
         self,
@@ -155,12 +159,17 @@ class Volume(VolumeFiles):
         as_of: Time | None = None,
         to: StrPath | None = None,
         on_error: OnError | None = None,
-    ) -> list[TrashItem]:
+        user: int | None = None,
+    ) -> RestoredItems:
         """Move the caller's items at or below `path` out of the trash, and return them.
 
         A file gets its latest version back. Below a directory, only missing files do. Whatever is replaced goes to the
         trash. Raise ENOENT if the trash has nothing for `path`, and EOPNOTSUPP if the volume has no trash.
 
+        If `path` is a removed directory, files that were removed long before it are left out. If part of it has
+        expired, the rest is restored, and the error is ENOENT.
+
+        - `user`: only the items of this uid. By default root restores those of all users, with their permissions.
         - `as_of`: restore each path to the first version that was lost after this time. This is not a snapshot: later
           files, renames and appends stay.
         - `to`: a directory of the volume in which to restore `path`, instead of its own.
@@ -169,7 +178,7 @@ class Volume(VolumeFiles):
         """
         from . import trash
 
-        return await trash.restore(self, path, as_of, to, on_error)
+        return await trash.restore(self, path, as_of, to, on_error, user)
 
     async def empty_trash(self, path: StrPath = "/", *, older_than: float | None = None) -> list[TrashItem]:
         """Remove the caller's items at or below `path` for good, and return them. `older_than` is in seconds."""

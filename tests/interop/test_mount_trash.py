@@ -1,10 +1,19 @@
 """features/trash below a real mount, with `volgraph trash` in another process."""
 
+import os
+import sqlite3
 import subprocess
+import tempfile
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 
-from tests.support.commands import command_process
-from tests.support.gluster.mounts import MIRROR, mounted
+import pytest
+
+import volgraph
+from tests.support.commands import command, command_process
+from tests.support.gluster.mounts import MIRROR, bricks, mounted, need_fuse, python, served, shell
 from tests.support.gluster.volfiles import volume
+from tests.support.trash import ACCESS, DEFAULT, acl
 
 
 def test_what_a_shell_destroys_is_restored_while_the_volume_is_mounted(tmp_path):
@@ -28,3 +37,103 @@ def test_what_a_shell_destroys_is_restored_while_the_volume_is_mounted(tmp_path)
             str(each.relative_to(mount.path)): each.read_text() for each in mount.path.rglob("*") if each.is_file()
         }
         assert files == {f"d/{name}": "old\n" for name in names}
+
+
+USER = 61001
+PROJECT = """
+    cd "$1" && export HOME="$1" && git init -q --template= project && cd project
+    echo pinned > uv.lock && echo notes > travel-journal && ln -s uv.lock symlink && mkdir shared empty
+    git add . && git -c user.name=a -c user.email=a@example.org commit -qm first
+    git clone -q --template= . inner && git clone -q --template= . ../outer
+"""
+UNCLOSED_DATABASE = """
+import os, sqlite3, sys
+db = sqlite3.connect(sys.argv[1], isolation_level=None)
+db.executescript("create table t (n); pragma journal_mode=wal;" + "insert into t values (1);" * 10)
+os._exit(0)
+"""
+
+
+@pytest.fixture
+def public_path():
+    """A directory that other users can enter. Any concurrent pytest run makes the parent of `tmp_path` private."""
+    with tempfile.TemporaryDirectory() as directory:
+        os.chmod(directory, 0o755)
+        yield Path(directory)
+
+
+@contextmanager
+def trash_spec(stack, directory):
+    def trash(child):
+        return volume("trash", "features/trash", {}, child)
+
+    if stack == "mirror":
+        yield MIRROR + trash("mirror")
+    elif stack == "pool":
+        yield bricks("abc") + volume("pool", "cluster/unify", {"namespace": "c"}, "a", "b") + trash("pool")
+    elif stack == "cipher":
+        (directory / "key").touch(0o600)
+        (directory / "key").write_text(os.urandom(32).hex())
+        yield bricks("a") + volume("cipher", "features/cipher", {"key-file": directory / "key"}, "a") + trash("cipher")
+    elif stack == "above a server":
+        with served(directory, "a") as client:
+            yield client + trash("a")
+    else:
+        with served(directory, "a", lambda _: bricks("b") + volume("a", "features/trash", {}, "b")) as client:
+            yield client
+
+
+def tree_state(top):
+    found, names = {}, {}
+    for path in sorted(top.rglob("*")):
+        st = path.lstat()
+        xattrs = {key: os.getxattr(path, key) for key in os.listxattr(path) if key.startswith(("user.", "system."))}
+        contents = None if path.is_dir() else (path.read_bytes(), st.st_nlink, st.st_mtime_ns)
+        found[path] = st.st_mode, st.st_uid, st.st_gid, xattrs, contents, names.setdefault(st.st_ino, path)
+    return found
+
+
+@pytest.mark.parametrize(
+    "stack", ["mirror", "pool", "cipher", pytest.param("above a server", marks=pytest.mark.soak), "in a server"]
+)
+def test_root_restores_a_project_that_a_user_removed(public_path, stack):
+    with trash_spec(stack, public_path) as spec, ExitStack() as mounts:
+        mount = mounts.enter_context(mounted(public_path, "--allow-other", spec=spec))
+        home, project = mount.path / "home", mount.path / "home/project"
+        home.mkdir()
+        os.chown(home, USER, USER)
+        done = shell(f"set -e; {PROJECT}", home, user=USER)
+        assert done.returncode == 0, done.stderr
+        python(UNCLOSED_DATABASE, project / "data.db").check_returncode()
+        os.setxattr(project / "shared", ACCESS, acl(1003))
+        os.setxattr(project, DEFAULT, acl(1004))
+        before = tree_state(home)
+        assert project / "data.db-wal" in before
+        assert any(path.stat().st_nlink == 3 for path in before if path.is_file())
+
+        shell('rm -rf "$1"', project, user=USER).check_returncode()
+        done = command("trash", "restore", str(public_path / "mirror.vol"), "/home/project")
+
+        assert done.returncode == 0, done.stderr
+        mounts.close()  # drops the kernel's caches
+        mounts.enter_context(mounted(public_path, "--allow-other", spec=spec))
+        assert tree_state(home) == before
+        shell('HOME="$1" git -C "$1" fsck', project, user=USER).check_returncode()
+        with closing(sqlite3.connect(project / "data.db")) as db:
+            assert db.execute("select count(*) from t").fetchone() == (10,)
+
+
+def test_pool_of_real_disks_that_holds_only_trash_accepts_new_files(tmp_path):
+    need_fuse()
+    with ExitStack() as stack:
+        for disk in tmp_path / "a", tmp_path / "b":
+            disk.mkdir()
+            subprocess.run(["mount", "-t", "tmpfs", "-o", "size=40M", "none", disk], check=True)
+            stack.callback(subprocess.run, ["umount", disk], check=True)
+        command("init", "--pool", "--trash", "p.vol", "a/p", "b/p", cwd=tmp_path).check_returncode()
+        with volgraph.open_sync(tmp_path / "p.vol") as vol:
+            for name in "123":
+                vol.write_bytes(name, b"x" * (25 << 20))
+                vol.unlink(name)
+
+            assert len(vol.list_trash()) == 2

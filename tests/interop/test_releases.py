@@ -572,6 +572,22 @@ def test_items_in_the_trash_are_listed_and_restored(release, tmp_path):
 
 
 @since_third
+def test_release_restores_from_a_trash_with_newer_records(release, tmp_path):
+    spec = above_mirror(tmp_path, "features/trash", {})
+    with volgraph.open_sync(spec) as vol:
+        vol.mkdir("/d")
+        for path in ("/d/file", "/other"):
+            vol.write_text(path, "text")
+        vol.link("/other", "/d/link")
+        vol.rmtree("/d")
+    release.command("trash", "restore", str(spec), "/d")
+
+    with volgraph.open_sync(spec) as vol:
+        assert vol.listdir("/d") == ["file"]
+        assert [item.path for item in vol.restore_trash("/d")] == ["/d/link"]
+
+
+@since_third
 def test_a_path_store_opens_with_the_released_plugin_and_heals_its_peer(release, tmp_path):
     store = volume("store", "storage/fsspec", {"url": f"file://{tmp_path}/store"})
     spec = Layout(store + afr("mirror", "store", "b"), ("b",), "b").create(tmp_path, "sidecar")

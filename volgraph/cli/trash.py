@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
+import pwd
 import sys
 import time
 from collections.abc import Sequence
@@ -32,7 +34,7 @@ from .common import (
     table,
 )
 
-FLAGS_OF = {"list": ("as_of",), "restore": ("as_of", "to"), "empty": ("older_than",)}
+FLAGS_OF = {"list": ("as_of", "user"), "restore": ("as_of", "to", "user"), "empty": ("older_than",)}
 """The options that each action takes, besides --format."""
 TIME_FORMAT = "%Y-%m-%d %H:%M:%S"
 
@@ -41,8 +43,9 @@ def register(commands: Any) -> None:
     parser = add_command(
         commands,
         "trash",
-        "Each user has their own items. Restoring a file brings back its latest version, and moves the present one to"
-        " the trash. Restoring a directory brings back only what is missing, unless --as-of is given.",
+        "Each user has their own items, and root can list and restore those of all users. Restoring a file brings back"
+        " its latest version, and moves the present one to the trash. Restoring a directory brings back only what is"
+        " missing, unless --as-of is given.",
     )
     parser.add_argument(
         "action", choices=tuple(FLAGS_OF), help="list the items, move them back, or remove them for good"
@@ -58,14 +61,22 @@ def register(commands: Any) -> None:
         " time such as '2026-12-29 16:00', or an age such as 2h",
     )
     parser.add_argument("--to", metavar="DIR", help="restore: put PATH into this directory of the volume instead")
+    parser.add_argument("--user", type=_uid, help="list, restore: only the items of this user, by name or uid")
     parser.add_argument("--older-than", type=age, metavar="AGE", help="empty: only items older than this, such as 7d")
     parser.add_argument("--format", choices=("table", "json"), default="table", help="output format (default table)")
     add_spec_options(parser)
     parser.set_defaults(run=lambda args: run(trash, args))
 
 
+def _uid(text: str) -> int:
+    try:
+        return int(text) if text.isdecimal() else pwd.getpwnam(text).pw_uid
+    except (KeyError, ValueError):
+        raise argparse.ArgumentTypeError(f"'{text}' is not a user") from None
+
+
 async def trash(args: argparse.Namespace) -> int:
-    for flag in ("as_of", "to", "older_than"):
+    for flag in ("as_of", "to", "user", "older_than"):
         if getattr(args, flag) is not None and flag not in FLAGS_OF[args.action]:
             raise UsageError(f"trash {args.action} does not take --{flag.replace('_', '-')}")
     where = path_or_root(args.spec)
@@ -80,7 +91,7 @@ async def trash(args: argparse.Namespace) -> int:
         if args.action == "restore":
             return await _restore(args, volume, SpecWords(where.spec, spec_options_of(args)), path)
         if args.action == "list":
-            _print(args, await volume.list_trash(path, since=args.as_of), "in the trash")
+            _print(args, await volume.list_trash(path, since=args.as_of, user=args.user, links=True), "in the trash")
         else:
             _print(args, await volume.empty_trash(path, older_than=args.older_than), "removed for good")
     return 0
@@ -88,11 +99,16 @@ async def trash(args: argparse.Namespace) -> int:
 
 async def _restore(args: argparse.Namespace, volume: Volume, spec: SpecWords, path: str) -> int:
     errors = list[OSError]()
-    items = await volume.restore_trash(path, as_of=args.as_of, to=args.to, on_error=errors.append)
+    items = await volume.restore_trash(path, as_of=args.as_of, to=args.to, on_error=errors.append, user=args.user)
     _print(args, items, "restored")
     for error in errors:
         complain(error, spec)
-    if not items and not errors:
+    for directory in items.inexact:
+        report(f"{quoted(directory)}: its former owner or permissions could not be restored, so access may be narrower")
+    if items.left_out:
+        hint = Remedy(f"to restore one, name its path from: {spec.command('trash', 'list', after=path)}")
+        report(f"left out {_count(items.left_out)} from earlier removals", [hint])
+    elif not items and not errors:
         reason = "nothing there is missing" if args.as_of is None else "nothing there was lost since that time"
         hint = Remedy(f"name a file or choose a time from: {spec.command('trash', 'list', after=path)}")
         report(f"{quoted(path)}: {reason}", [hint])
@@ -104,11 +120,20 @@ def _print(args: argparse.Namespace, items: Sequence[TrashItem], state: str) -> 
         print(json.dumps([{**attrs.asdict(item), "is_dir": item.is_dir} for item in items], indent=2))
         return
     if items and args.action != "empty":
-        table(("TIME", "SIZE", "PATH"), [_row(item) for item in items])
-    count = f"{len(items):,} item{'' if len(items) == 1 else 's'}"
-    sys.stdout.write(f"{count} {state} ({human(sum(item.size for item in items))})\n")
+        headers, rows = ["TIME", "SIZE", "PATH"], [_row(item) for item in items]
+        if any(item.removed_by != os.geteuid() for item in items):
+            headers = ["UID", *headers]
+            rows = [[str(item.removed_by), *row] for item, row in zip(items, rows, strict=True)]
+        table(headers, rows)
+    sys.stdout.write(f"{_count(items)} {state} ({human(sum(item.size for item in items))})\n")
 
 
-def _row(item: TrashItem) -> tuple[str, str, str]:
+def _count(items: Sequence[TrashItem]) -> str:
+    return f"{len(items):,} item{'' if len(items) == 1 else 's'}"
+
+
+def _row(item: TrashItem) -> list[str]:
     when = time.strftime(TIME_FORMAT, time.localtime(item.time))
-    return (when, "-", name_of(item.path + "/")) if item.is_dir else (when, human(item.size), name_of(item.path))
+    if item.is_dir:
+        return [when, "-", name_of(item.path + "/")]
+    return [when, "link" if item.is_link else human(item.size), name_of(item.path)]

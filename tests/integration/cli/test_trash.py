@@ -1,8 +1,10 @@
 """`volgraph trash`, and the examples of docs/guide/trash.md."""
 
 import json
+import os
 import re
 import shlex
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -71,6 +73,8 @@ def test_items_are_selected_by_path_and_time(notes, tmp_path):
         ("list notes.vol --as-of 25:00", 2),
         ("empty notes.vol --older-than old", 2),
         ("list notes.vol --top mirror", 1),
+        ("list notes.vol --user no-such-user", 2),
+        ("empty notes.vol --user 0", 2),
         ("shake notes.vol", 2),
     ],
 )
@@ -79,3 +83,22 @@ def test_a_mistake_gets_a_message(notes, words, status):
 
     assert (done.returncode, done.stdout) == (status, "")
     assert done.stderr.startswith("volgraph")
+
+
+def test_restore_counts_left_out_items_and_fails_for_a_lost_link(notes):
+    with volgraph.open_sync("notes.vol") as vol:
+        old = f"/.trashcan/{os.geteuid()}/{datetime.now(UTC) - timedelta(1):%Y-%m-%dT%H.%M.%S.%fZ}-00000000/p"
+        vol.makedirs(f"{old}/old")
+        vol.setxattr(f"{old}/old", "user.volgraph.removed", b"700 0 0")
+        vol.mkdir("/p")
+        vol.write_text("/film", "film")
+        vol.link("/film", "/p/link")
+        vol.rmtree("/p")
+        vol.unlink("/film")
+        vol.empty_trash("/film")
+
+    assert paths("list", "notes.vol", "--user", str(os.geteuid())) == ["/p/old", "/p", "/p/link"]
+    done = trash("restore", "notes.vol", "/p")
+    assert done.returncode == 1
+    assert "/p/link" in done.stderr
+    assert "1 item" in done.stderr

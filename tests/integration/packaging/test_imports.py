@@ -191,7 +191,10 @@ def test_imports_between_top_level_directories_are_absolute_and_others_have_at_m
 
 PUBLIC_API_ONLY = {
     "translators/features/cipher.py": ("volgraph.translators.common.encryption",),
-    "translators/features/trash.py": (),
+    "translators/features/trash/trash.py": (
+        "volgraph.translators.features.trash.expiry",
+        "volgraph.translators.features.trash.layout",
+    ),
     "translators/performance/read_ahead.py": ("volgraph.translators.performance.pass_through",),
     "translators/performance/write_behind.py": ("volgraph.translators.performance.pass_through",),
 }

@@ -101,7 +101,7 @@ async def test_copies_are_limited_by_size_and_interval_and_removals_are_not():
         await vol.write_bytes("/f", b"large again")
         await vol.unlink("/f")
 
-        assert [contents for _, contents in await kept(vol)] == [b"1", b"3", b"large again"]
+        assert [contents for _, contents in await kept(vol)] == [b"1", b"2", b"3", b"large again"]
 
 
 async def test_a_copy_keeps_holes():
@@ -114,7 +114,7 @@ async def test_a_copy_keeps_holes():
 
         (item,) = await vol.list_trash()
         assert await vol.read_bytes(item.location) == old
-        assert (await vol.stat(item.location)).st_blocks * 512 <= 2 << 20
+        assert (await vol.stat(item.location)).st_blocks * 512 <= 256 << 10
 
 
 async def test_a_file_with_an_unknown_path_is_kept_under_its_gfid():
@@ -445,10 +445,10 @@ async def test_rm_works_if_the_trash_cannot_grow(caplog):
 # --- specs and positions ----------------------------------------------------------------------------------------------
 
 
-def linked(*options, above=""):
+def linked(*options):
     lines = "".join(f"option {each}\n" for each in options)
-    bricks = "".join(f"volume {name}\ntype storage/memory\nend-volume\n" for name in "ab"[: 1 + bool(above)])
-    return link(parse(f"{bricks}volume t\ntype features/trash\n{lines}subvolumes a\nend-volume\n{above}"))
+    brick = "volume a\ntype storage/memory\nend-volume\n"
+    return link(parse(f"{brick}volume t\ntype features/trash\n{lines}subvolumes a\nend-volume\n"))
 
 
 @pytest.mark.parametrize(
@@ -473,16 +473,6 @@ def test_a_bad_option_is_located(option):
         linked(option)
 
     assert [problem.position.line for problem in caught.value.problems] == [6]
-
-
-def test_it_warns_below_a_cluster():
-    mirror = "volume m\ntype cluster/afr\nsubvolumes t b\nend-volume\n"
-
-    def warnings(*options, above=""):
-        return [text for text in linked(*options, above=above).warnings if text.startswith("volume t:")]
-
-    assert len(warnings(above=mirror)) == 1
-    assert warnings() == warnings("brick-path /b", above=mirror) == []
 
 
 async def test_it_works_in_a_server():

@@ -1,19 +1,13 @@
-"""features/trash: keep what is removed, replaced or overwritten, so that it can be restored.
-
-An item is stored at `/.trashcan/UID/BATCH/its/own/path`, with no other record. `UID` is the user who made the change. A
-batch is named after its start, and lasts a minute or until a path comes up twice. `volgraph.trash` reads this layout.
-"""
+"""The trash translator: which changes are kept, and how they get into a batch."""
 
 from __future__ import annotations
 
 import errno
 import logging
 import os
-import re
 import stat as mode_bits
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from datetime import UTC, datetime, timedelta
 from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any, ClassVar, TypeAlias, TypeVar, cast
@@ -45,44 +39,47 @@ from volgraph.graph import (
     fail,
     is_outcome_unknown,
     option,
-    read_in_full,
-    write_in_full,
 )
 from volgraph.graph.admin import members_of
-from volgraph.graph.options import boolean, duration, share, size, text, words
-from volgraph.graph.walk import listing
+from volgraph.graph.options import Converted, boolean, duration, share, size, text, words
+from volgraph.graph.sparse import SparseReader, write_sparse
 from volgraph.translators.base import Change, ChangeHook, Files
+
+from .expiry import EXPIRY_SECONDS, GONE, RESERVE_BYTES, Expiry, spare_bytes
+from .layout import (
+    ACL_KEYS,
+    BATCH_SECONDS,
+    DIRECTORY_KEY,
+    KEPT_XATTRS,
+    ROOT,
+    UNKNOWN_PATHS,
+    Record,
+    RecordKind,
+    batch_name,
+    prefixes,
+    remove_xattrs,
+    write_record,
+)
 
 log = logging.getLogger("volgraph.trash")
 
+K = TypeVar("K")
 R = TypeVar("R")
+Process: TypeAlias = tuple[str, int]
 FopTable: TypeAlias = Mapping[str, Callable[..., Awaitable[Any]]]
 
-# --- layout -----------------------------------------------------------------------------------------------------------
+ENTRY_BYTES = 256 << 10
+"""The space that a new directory entry is assumed to take, as a file with inline contents may."""
+SCRATCH_MAX = 256
+"""The number of directories in which new names are remembered, and of names in each."""
+CLEANED_MAX = 16  # per directory; they must fit into its record
 
-DIRECTORY_KEY = "volgraph.trash"
-"""A virtual xattr of the root: the name of the trash directory. Only an active trash answers it."""
-REMOVED_DIRECTORY_KEY = "user.volgraph.removed"
-"""On a directory in a batch that stands for a removed one: its mode in octal, uid and gid, separated by spaces."""
-UNKNOWN_PATHS = "/.unknown"
-"""The directory in a batch for files whose path is unknown. They are named after their gfids."""
-BATCH_SECONDS = 60.0
-
-_EPOCH = datetime.fromtimestamp(0, UTC)
-_TIME_FORMAT = "%Y-%m-%dT%H.%M.%S.%fZ"
-_BATCH_NAME = re.compile(r"([0-9-]{10}T[0-9.]{15}Z)-[0-9a-f]{8}(\.partial)?")
-
-
-def batch_time(name: str) -> float | None:
-    """Return the start of a batch in seconds since the epoch, or None for any other name.
-
-    An unfinished copy beside the batches is named like one, with the suffix `.partial`, and expires like one.
-    """
-    try:
-        match = _BATCH_NAME.fullmatch(name)
-        return None if match is None else datetime.strptime(match[1], _TIME_FORMAT).replace(tzinfo=UTC).timestamp()
-    except ValueError:
-        return None
+FULL = (errno.ENOSPC, errno.EDQUOT)
+REFUSED = (errno.EACCES, errno.EPERM, errno.EBADF, errno.EROFS)
+"""The errors after which a file's contents are certainly unchanged."""
+NO_HARD_LINK = (errno.EPERM, errno.EOPNOTSUPP, errno.EXDEV)
+ALLOCATING_FOPS = ("create", "mknod", "mkdir", "symlink", "link", "writev", "fallocate", "zerofill", "copy_file_range")
+TRUNCATING_FOPS = ("open", "create", "truncate", "ftruncate", "setattr", "fsetattr")
 
 
 @attrs.define(eq=False)
@@ -96,49 +93,105 @@ class _Batch:
     """In monotonic time."""
     directories: dict[str, Gfid]
     """By original path. That of the batch itself is empty."""
-    files: set[str] = attrs.field(factory=set)
+    items: set[str] = attrs.field(factory=set)
+    """The paths of its files and records. Nothing is added at or below them."""
 
     def has_place_for(self, path: str, is_dir: bool) -> bool:
-        return self.files.isdisjoint(_prefixes(path)) and (is_dir or path not in self.directories)
+        return self.items.isdisjoint(prefixes(path)) and (is_dir or path not in self.directories)
 
 
 @attrs.frozen
-class _StoredBatch:
-    """A batch that expiry has found."""
-
-    time: float
+class _Copy:
+    batch: _Batch
+    path: str
     loc: Loc
-    iatt: Iatt
 
 
-def _prefixes(path: str) -> list[str]:
-    """Return `/a` and `/a/b` for `/a/b`."""
-    return [path[: match.end()] for match in re.finditer(r"/[^/]+", path)]
+@attrs.define
+class _Interval:
+    """The `copy-interval` of one file, which starts with its first copy."""
+
+    start: float
+    """In monotonic time."""
+    latest: _Copy | None = None
+    """The latest copy, unless that is the first."""
 
 
-# --- the translator ---------------------------------------------------------------------------------------------------
+def _remember(table: dict[K, R], key: K, value: R, limit: int = SCRATCH_MAX) -> R:
+    """Make an entry the newest of a table, and drop the oldest beyond `limit`. Return the value."""
+    table.pop(key, None)
+    table[key] = value
+    if len(table) > limit:
+        del table[next(iter(table))]
+    return value
 
-EXPIRY_SECONDS = 3600.0
-"""The interval of expiry, and the age below which a batch is removed for space only if the disk is full."""
-FREE_SHARE = Share(percent=5)
-"""Below this much free space, old batches are removed."""
-FREE_BYTES = 4 << 20
-"""The least that a full volume frees, so that the failed write fits."""
-CHECK_BYTES = 64 << 20
-"""The most that is written between two checks of the free space, and the most that they keep in reserve."""
-ENTRY_BYTES = 256 << 10
-"""The space that any allocating fop but a write is assumed to take, as a file with inline contents may."""
-COPY_BYTES = 1 << 20
 
-FULL = (errno.ENOSPC, errno.EDQUOT)
-GONE = (errno.ENOENT, errno.ESTALE)
-REFUSED = (errno.EACCES, errno.EPERM, errno.EBADF, errno.EROFS)
-"""The errors after which a file's contents are certainly unchanged."""
-NO_HARD_LINK = (errno.EPERM, errno.EOPNOTSUPP, errno.EXDEV)
-ALLOCATING_FOPS = ("create", "mknod", "mkdir", "symlink", "link", "writev", "fallocate", "zerofill", "copy_file_range")
-COPIED_XATTRS = ("user.", "system.posix_acl_access")
+def _process(call: Call) -> Process:
+    return call.client, call.pid
 
-ROOT = Call()
+
+@attrs.define
+class _ScratchFiles:
+    """Recognizes a process that cleans up after itself, as git and SQLite do.
+
+    Such a process removes a name that it has created, without listing the directory in between. A recursive removal
+    lists each directory first, so it never looks like that. Forgetting an entry only keeps or restores one item more.
+    """
+
+    _created: dict[tuple[Process, Gfid], dict[bytes, Gfid]] = attrs.field(factory=dict)
+    """By process and directory, the names created since the last listing."""
+    _linked: dict[Process, Gfid] = attrs.field(factory=dict)
+    """The file that each process has just linked."""
+    _cleaned: dict[Gfid, dict[Gfid, Process]] = attrs.field(factory=dict)
+    """By directory, the kept files that their creators have removed."""
+
+    def created(self, call: Call, loc: Loc, made: Made) -> Made:
+        key = _process(call), loc.parent
+        _remember(_remember(self._created, key, self._created.get(key, {})), loc.name, made.iatt.gfid)
+        return made
+
+    def linked(self, call: Call, gfid: Gfid) -> None:
+        _remember(self._linked, _process(call), gfid)
+
+    def listed(self, call: Call, directory: Gfid) -> None:
+        self._created.pop((_process(call), directory), None)
+        self._linked.pop(_process(call), None)
+
+    def kept(self, call: Call, loc: Loc, gfid: Gfid) -> None:
+        cleaned = self._cleaned.get(loc.parent, {})
+        cleaned.pop(gfid, None)
+        if self.is_own(call, loc, gfid):
+            _remember(_remember(self._cleaned, loc.parent, cleaned), gfid, _process(call), CLEANED_MAX)
+
+    def is_own(self, call: Call, loc: Loc, gfid: Gfid) -> bool:
+        return self._created.get((_process(call), loc.parent), {}).get(loc.name) == gfid
+
+    def completes_move(self, call: Call, gfid: Gfid) -> bool:
+        """Return whether an unlink follows a link of the same file, which is how `mv` renames on a mount."""
+        return self._linked.pop(_process(call), None) == gfid
+
+    def cleaned_by_others(self, call: Call, directory: Gfid) -> tuple[Gfid, ...]:
+        return tuple(gfid for gfid, process in self._cleaned.pop(directory, {}).items() if process != _process(call))
+
+
+def _matches(path: str, globs: Sequence[str]) -> bool:
+    name, ancestry = os.path.basename(path), prefixes(path)
+    return any(
+        any(fnmatchcase(each[1:], glob.strip("/")) for each in ancestry) if "/" in glob else fnmatchcase(name, glob)
+        for glob in globs
+    )
+
+
+def _allocation(fop: str, args: Sequence[Any]) -> tuple[Fd | None, int]:
+    """Return the file that an allocating fop writes to, if any, and the number of bytes that it needs."""
+    match fop, args:
+        case "writev", (_, fd, data, *_):
+            return fd, len(data)
+        case ("fallocate", (_, fd, _, _, length)) | ("zerofill", (_, fd, _, length)):
+            return fd, length
+        case "copy_file_range", (_, _, _, fd, *_):  # callers ask for far more than the source has
+            return fd, ENTRY_BYTES
+    return None, ENTRY_BYTES
 
 
 class _CannotKeep(Exception):
@@ -157,7 +210,7 @@ class Trash(ChangeHook, Placed):
 
     It belongs above all clusters, in the same process as the mirror. A removed file is moved to
     `/.trashcan/UID/TIME/its/path`, and a file that is about to be overwritten is copied there. The directory is left
-    out of listings of the root but can be entered, and removals in it are final. Each user sees only their own items.
+    out of listings of the root but can be entered, and removals in it are final. Users see only their own items.
 
     The oldest items are removed after `keep`, above `max-size`, and when less than 5 % of the volume is free. On a full
     disk a file is removed without being kept, with a warning.
@@ -165,17 +218,30 @@ class Trash(ChangeHook, Placed):
 
     trash: bool | None = option(boolean, default=None, help="off: keep nothing; on unless brick-path is set")
     trash_dir: str = option(text, default=".trashcan", help="the name of the trash directory in the root")
-    keep: float = option(duration(low=1), default=30 * 86400.0, help="how long items are kept")
-    max_size: Share = option(share, default=Share(percent=10), help="the space that all items may take")
-    trash_max_filesize: int | None = option(size(), default=None, help="larger files are never kept")
-    max_copy_size: int = option(size(), default=64 << 20, help="larger files are not copied before an overwrite")
-    copy_interval: float = option(duration(low=0), default=600.0, help="the least time between copies of one file")
-    exclude: tuple[str, ...] = option(
+    keep: Converted[float] = option(duration(low=1), default=30 * 86400.0, help="how long items are kept")
+    max_size: Converted[Share] = option(share, default=Share(percent=10), help="the space that all items may take")
+    trash_max_filesize: Converted[int | None] = option(size(), default=None, help="larger files are never kept")
+    max_copy_size: Converted[int] = option(
+        size(), default=64 << 20, help="larger files are not copied before an overwrite"
+    )
+    copy_interval: Converted[float] = option(
+        duration(low=0),
+        default=600.0,
+        help="the least time between copies of one file, except before a truncation to zero",
+    )
+    exclude: Converted[tuple[str, ...]] = option(
         words(),
-        default=("*-journal", "*-wal", "*-shm", "*.lock", "*.swp", ".nfs*", "/.Trash*"),
+        default=(".nfs*", "/.Trash*"),
         help="globs of what is not kept: file names, or with a slash, paths and everything below them",
     )
-    trash_eliminate_path: tuple[str, ...] = option(words(), default=(), help="more globs, in addition to exclude")
+    temporary: Converted[tuple[str, ...]] = option(
+        words(),
+        default=("*-journal", "*-wal", "*-shm", "*.lock", "*.swp"),
+        help="globs of files that are not kept when overwritten in place, or when their creator cleans them up",
+    )
+    trash_eliminate_path: Converted[tuple[str, ...]] = option(
+        words(), default=(), help="more globs, in addition to exclude"
+    )
     brick_path: str | None = option(text, default=None, help="as in GlusterFS; makes trash default to off")
 
     ignored_options: ClassVar[frozenset[str]] = frozenset(("trash-internal-op",))
@@ -185,11 +251,14 @@ class Trash(ChangeHook, Placed):
     }
 
     _batches: dict[int, _Batch] = attrs.field(init=False, factory=dict, repr=False)
-    _copied: dict[Gfid, float] = attrs.field(init=False, factory=dict, repr=False)
-    """When each file was last copied, in monotonic time, oldest first."""
+    _copied: dict[Gfid, _Interval] = attrs.field(init=False, factory=dict, repr=False)
+    """The running intervals, oldest first."""
+    _scratch: _ScratchFiles = attrs.field(init=False, factory=_ScratchFiles, repr=False)
     _last_name_us: int = attrs.field(init=False, default=0, repr=False)
     _unchecked_bytes: int = attrs.field(init=False, default=0, repr=False)
     """How much may still be written before the free space is checked."""
+    _expiries: int = attrs.field(init=False, default=0, repr=False)
+    """How often items have expired for a full disk. A fop is retried after ENOSPC as long as this grows."""
     _as_root: Files = attrs.field(init=False, repr=False)
 
     @property
@@ -200,6 +269,10 @@ class Trash(ChangeHook, Placed):
     @property
     def _name(self) -> bytes:
         return os.fsencode(self.trash_dir.strip("/"))
+
+    @property
+    def _expiry(self) -> Expiry:
+        return Expiry(self, self._name)
 
     def problems(self) -> Sequence[tuple[str | None, str, str]]:
         found: list[tuple[str | None, str, str]] = []
@@ -246,6 +319,7 @@ class Trash(ChangeHook, Placed):
     async def _list(
         self, fop: Callable[..., Awaitable[Entries]], call: Call, fd: Fd, size: int, offset: int
     ) -> Entries:
+        self._scratch.listed(call, fd.gfid)
         page = await fop(call, fd, size, offset)
         if fd.gfid != ROOT_GFID:
             return page
@@ -255,52 +329,71 @@ class Trash(ChangeHook, Placed):
         return Entries(shown, page.end, page.xdata)
 
     # --- what is kept -------------------------------------------------------------------------------------------------
-    # An fd has a slot once its changes need no more copies: it has created the file, or overwritten it before.
+    # An fd has a slot once its writes need no more copies: it has created the file, or overwritten it before.
 
     async def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Made:
         made = await super().create(call, loc, flags, mode, umask, fd)
         if not made.iatt.size:
             fd.slots[self] = True
+            self._scratch.created(call, loc, made)
+        return made
+
+    async def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Made:
+        return self._scratch.created(call, loc, await self.child.mknod(call, loc, mode, rdev, umask))
+
+    async def symlink(self, call: Call, target: bytes, loc: Loc, umask: int) -> Made:
+        return self._scratch.created(call, loc, await self.child.symlink(call, target, loc, umask))
+
+    async def link(self, call: Call, old: Loc, new: Loc) -> Made:
+        made = await self.child.link(call, old, new)
+        if not self._is_in_trash(await self.path_of(new)):  # a restore
+            self._scratch.linked(call, made.iatt.gfid)
         return made
 
     def watches(self, fop: str, target: Loc | Fd) -> bool:
-        if fop in ("unlink", "rmdir", "rename"):
+        if fop in ("unlink", "rmdir", "rename", *TRUNCATING_FOPS):
             return True
-        if fop in ("mknod", "fallocate"):
-            return False
-        if isinstance(target, Fd) and (self in target.slots or (fop == "writev" and target.flags & os.O_APPEND)):
-            return False
-        return not self._was_copied_lately(target.gfid)
+        is_append = fop == "writev" and isinstance(target, Fd) and target.flags & os.O_APPEND
+        return fop != "fallocate" and not is_append and self._is_copy_due(target, target.gfid)
 
-    def _was_copied_lately(self, gfid: Gfid) -> bool:
+    def _has_written(self, target: Loc | Fd) -> bool:
+        return isinstance(target, Fd) and self in target.slots
+
+    def _is_copy_due(self, target: Loc | Fd, gfid: Gfid) -> bool:
+        return not self._has_written(target) and self._interval_of(gfid) is None
+
+    def _interval_of(self, gfid: Gfid) -> _Interval | None:
         horizon = self.seams.clock.monotonic() - self.copy_interval
-        while self._copied and self._copied[oldest := next(iter(self._copied))] <= horizon:
+        while self._copied and self._copied[oldest := next(iter(self._copied))].start <= horizon:
             del self._copied[oldest]
-        return gfid in self._copied
+        return self._copied.get(gfid)
 
     def _is_excluded(self, path: str) -> bool:
-        name, prefixes = os.path.basename(path), _prefixes(path)
-        return self._is_in_trash(path) or any(
-            any(fnmatchcase(prefix[1:], glob.strip("/")) for prefix in prefixes)
-            if "/" in glob
-            else fnmatchcase(name, glob)
-            for glob in (*self.exclude, *self.trash_eliminate_path)
-        )
+        return self._is_in_trash(path) or _matches(path, (*self.exclude, *self.trash_eliminate_path))
 
     def _is_in_trash(self, path: str | None) -> bool:
         return path is not None and os.fsencode(path).split(b"/")[1] == self._name
 
     def _is_wanted(self, change: Change, old: Iatt, path: str) -> bool:
-        if change.call.pid < 0:  # a heal or a migration above
+        if change.call.internal:  # a heal or a migration above
             return False
         if self._is_in_trash(change.source):  # a restore must not lose what it replaces
-            return change.removes and not old.is_dir and not self._is_in_trash(path)
+            return not old.is_dir and not self._is_in_trash(path)
         if self._is_excluded(path) or (self.trash_max_filesize is not None and old.size > self.trash_max_filesize):
             return False
+        target, is_temporary = change.target, _matches(path, self.temporary)
+        if change.fop == "unlink":
+            assert isinstance(target, Loc)
+            is_move = self._scratch.completes_move(change.call, old.gfid) and not change.removes
+            if is_move or (is_temporary and self._scratch.is_own(change.call, target, old.gfid)):
+                return False
         if change.size is None:
-            return change.removes and (change.fop == "rmdir") == old.is_dir
-        is_due = self.watches(change.fop, change.target) and not self._was_copied_lately(old.gfid)
-        return change.overwrites and old.is_file and old.size <= self.max_copy_size and is_due
+            return (change.fop == "rmdir") == old.is_dir
+        if not change.overwrites or not old.is_file:
+            return False
+        if change.size == 0:  # SQLite can end each transaction by truncating the journal that it has written
+            return not (is_temporary and self._has_written(target))
+        return not is_temporary and self._is_copy_due(target, old.gfid)
 
     async def around(self, change: Change, apply: Callable[[], Awaitable[R]]) -> R:
         old = change.old
@@ -310,8 +403,13 @@ class Trash(ChangeHook, Placed):
         if not self._is_wanted(change, old, path):
             reply = await apply()
         elif old.is_dir:
+            reply = await self._remove_directory(change.call, old, path, apply)
+        elif change.size is None and not change.removes:  # a link in the trash would count in st_nlink
             reply = await apply()
-            await self._record_directory(change.call, old, path)
+            await self._add_record(change.call, path, self._new_record(RecordKind.LINK, old))
+        elif change.size is not None and old.size > self.max_copy_size:
+            reply = await self._without_keeping(change, apply, "it is larger than max-copy-size")
+            self._copied.setdefault(old.gfid, _Interval(self.seams.clock.monotonic()))  # limits the warnings
         else:
             try:
                 reply = await self._keep_and_apply(change, old, path, apply)
@@ -344,22 +442,52 @@ class Trash(ChangeHook, Placed):
         if change.fop == "unlink" and not by_copy and not change.from_mirror:
             assert isinstance(target, Loc)
             source = Loc(old.gfid if target.gfid == NULL_GFID else target.gfid, target.parent, target.name)
-            item, moved = await self._store(call, path, lambda _, place: self.child.rename(call, source, place))
-            reply = cast("R", Removed(moved.pre_old_parent, moved.post_old_parent))
+            batch, item, moved = await self._store(call, path, lambda _, place: self.child.rename(call, source, place))
+            reply, kept = cast("R", Removed(moved.pre_old_parent, moved.post_old_parent)), old.gfid
         else:
-            item, kept = await self._store(call, path, partial(self._copy if by_copy else self._link, old))
+            put = partial(self._copy if by_copy else self._link, old)
+            needed = min(old.blocks * 512, self.max_copy_size) if by_copy else 0
+            batch, item, kept = await self._store(call, path, put, needed=needed)
             try:
                 reply = await apply()
             except OSError as error:
                 if not is_outcome_unknown(error) and (change.size is None or error.errno in REFUSED):
                     await self._withdraw(Loc(kept, item.parent, item.name), old)
                 raise
-        self._copied.pop(old.gfid, None)
         if change.size is not None:
-            self._copied[old.gfid] = self.seams.clock.monotonic()
-        elif not by_copy and old.is_file and self._is_degraded():  # a replica has gone offline during the removal
-            await self._replace_by_copy(self._batches[call.uid].home, old, item)
+            await self._supersede(old.gfid, _Copy(batch, path, Loc(kept, item.parent, item.name)))
+            return reply
+        self._copied.pop(old.gfid, None)
+        if not by_copy and old.is_file and self._is_degraded():  # a replica has gone offline during the removal
+            kept = await self._replace_by_copy(batch.home, old, item)
+        if change.fop == "unlink" and isinstance(target, Loc):
+            self._scratch.kept(call, target, old.gfid)
+        if kept != old.gfid:
+            record = attrs.evolve(self._new_record(RecordKind.COPY, old), gfid=kept)
+            await self._add_record(call, f"{UNKNOWN_PATHS}/{old.gfid.text}", record)
         return reply
+
+    async def _supersede(self, file: Gfid, copy: _Copy) -> None:
+        """Note a new copy of a file, and remove the previous one unless that was the first of its interval."""
+        interval = self._interval_of(file)
+        if interval is None:
+            self._copied[file] = _Interval(self.seams.clock.monotonic())
+            return
+        previous, interval.latest = interval.latest, copy
+        if previous is None:
+            return
+        batch = previous.batch
+        with suppress(OSError):  # it has been restored or has expired, or its directory holds other items
+            if (await self._as_root.iatt(batch.path + previous.path)).gfid != previous.loc.gfid:
+                return
+            await self.child.unlink(ROOT, previous.loc)
+            log.debug("%s: removed a copy of %r: superseded within copy-interval", self.name, previous.path)
+            for path in reversed(["", *prefixes(previous.path)[:-1]]):
+                if path in batch.items:
+                    return
+                parent = batch.directories[path.rpartition("/")[0]] if path else batch.home
+                name = os.fsencode(os.path.basename(batch.path + path))
+                await self.child.rmdir(ROOT, Loc(batch.directories[path], parent, name))
 
     async def _require_permitted(self, change: Change, old: Iatt) -> None:
         """Fail before anything is stored for a change that the child would refuse."""
@@ -379,11 +507,12 @@ class Trash(ChangeHook, Placed):
             if item.gfid != old.gfid or (await self.child.stat(ROOT, Loc(old.gfid))).iatt.nlink > 1:
                 await self.child.unlink(ROOT, item)
 
-    async def _replace_by_copy(self, home: Gfid, old: Iatt, item: Loc) -> None:
+    async def _replace_by_copy(self, home: Gfid, old: Iatt, item: Loc) -> Gfid:
         try:
-            await self._copy(old, home, item)
+            return await self._copy(old, home, item)
         except (OSError, _CannotKeep) as error:
             log.warning("%s: edits of %r on an offline replica will go to the trash: %s", self.name, item.name, error)
+            return old.gfid
 
     async def _link(self, old: Iatt, home: Gfid, place: Loc) -> Gfid:
         try:
@@ -438,43 +567,75 @@ class Trash(ChangeHook, Placed):
             self.child.release(fd)
 
     async def _fill(self, source: Fd, copy: Fd, old: Iatt) -> None:
-        for offset in range(0, old.size, COPY_BYTES):
+        await self.child.ftruncate(ROOT, copy, old.size)
+        reader = SparseReader(self.child, ROOT, source, old.size)
+        while True:
             try:
-                data = await read_in_full(self.child, ROOT, source, min(COPY_BYTES, old.size - offset), offset)
+                offset, data = await anext(reader)
+            except StopAsyncIteration:
+                break
             except OSError as error:
                 if error.errno not in (errno.EIO, errno.EBADMSG, errno.EUCLEAN):
                     raise
                 raise _CannotKeep("it cannot be read") from error
-            if offset + COPY_BYTES >= old.size or data != bytes(len(data)):  # other zeros become holes
-                await write_in_full(self.child, ROOT, copy, data, offset)
-            await self.seams.clock.sleep(0)  # local bricks never yield to other tasks
+            await write_sparse(self.child, ROOT, copy, data, offset)
+        await remove_xattrs(self.child, ROOT, copy.gfid, ACL_KEYS)  # inherited from the trash directory
         xattrs = (await self.child.fgetxattr(ROOT, source, None)).values
-        if copied := {key: value for key, value in xattrs.items() if key.startswith(COPIED_XATTRS)}:
+        if copied := {key: value for key, value in xattrs.items() if key.startswith(KEPT_XATTRS)}:
             await self.child.fsetxattr(ROOT, copy, copied)
-        mode = mode_bits.S_IMODE(old.mode) if await self._chown(copy.gfid, old.uid, old.gid) else old.mode & 0o777
+        mode = mode_bits.S_IMODE(old.mode)
+        if not await self._chown(copy.gfid, old.uid, old.gid):
+            mode &= 0o777 if await self._chown(copy.gfid, None, old.gid) else 0o700
         await self.child.fsetattr(ROOT, copy, NewAttributes(mode, atime_ns=old.atime_ns, mtime_ns=old.mtime_ns))
         await self.child.fsync(ROOT, copy)
         await self.child.flush(ROOT, copy)
 
-    async def _record_directory(self, call: Call, old: Iatt, path: str) -> None:
-        """Record a directory that was removed. It was empty, so a failure loses no file."""
-        value = {REMOVED_DIRECTORY_KEY: b"%o %d %d" % (mode_bits.S_IMODE(old.mode), old.uid, old.gid)}
-        with suppress(OSError, _CannotKeep):
-            await self._store(call, path, lambda _, place: self.child.setxattr(ROOT, place, value), is_dir=True)
+    async def _remove_directory(self, call: Call, old: Iatt, path: str, apply: Callable[[], Awaitable[R]]) -> R:
+        xattrs: Mapping[str, bytes] | None
+        try:
+            xattrs = (await self.child.getxattr(ROOT, Loc(old.gfid), None)).values
+        except OSError as error:
+            xattrs = {} if error.errno == errno.EOPNOTSUPP else None
+        reply = await apply()
+        scratch = self._scratch.cleaned_by_others(call, old.gfid)
+        record = attrs.evolve(self._new_record(RecordKind.DIRECTORY, old), scratch=scratch).with_xattrs(xattrs)
+        if xattrs is None or any(key.startswith(KEPT_XATTRS) for key in xattrs.keys() - record.xattrs.keys()):
+            log.warning("%s: xattrs of %r were not kept in the trash: too large or unreadable", self.name, path)
+        await self._add_record(call, path, record)
+        return reply
+
+    def _new_record(self, kind: RecordKind, old: Iatt) -> Record:
+        return Record.of(kind, self.seams.clock.time_ns(), old)
+
+    async def _add_record(self, call: Call, path: str, record: Record) -> None:
+        """Record a removal that has succeeded. It has destroyed no contents, so a failure here is only logged."""
+
+        def put(home: Gfid, place: Loc) -> Awaitable[None]:
+            return write_record(self.child, ROOT, place, record, call.uid, path)
+
+        try:
+            await self._store(call, path, put, record.kind)
+        except (OSError, _CannotKeep) as error:
+            log.warning("%s: the removal of %r was not recorded in the trash: %s", self.name, path, error)
 
     # --- batches ------------------------------------------------------------------------------------------------------
 
     async def _store(
-        self, call: Call, path: str, put: Callable[[Gfid, Loc], Awaitable[R]], is_dir: bool = False
-    ) -> tuple[Loc, R]:
-        """Call `put` with the caller's directory and the place for `path` in it. Return the place and the result.
+        self,
+        call: Call,
+        path: str,
+        put: Callable[[Gfid, Loc], Awaitable[R]],
+        kind: RecordKind | None = None,
+        needed: int = 0,
+    ) -> tuple[_Batch, Loc, R]:
+        """Call `put` with the caller's directory and the place for `path`. Return the batch, place and result.
 
-        Try once more if the disk was full, or if the batch has been removed or rearranged.
+        Try once more if the batch has been removed or rearranged, or after freeing `needed` bytes on a full disk.
         """
 
-        async def attempt() -> tuple[Loc, R]:
-            home, place = await self._reserve(call, path, is_dir)
-            return place, await put(home, place)
+        async def attempt() -> tuple[_Batch, Loc, R]:
+            batch, place = await self._reserve(call, path, kind)
+            return batch, place, await put(batch.home, place)
 
         try:
             return await attempt()
@@ -482,7 +643,7 @@ class Trash(ChangeHook, Placed):
             if is_outcome_unknown(error) or error.errno not in (*FULL, *GONE):
                 raise
             if error.errno in FULL:
-                await self._free_space()
+                await self._give_way(None, needed + ENTRY_BYTES)
             if (batch := self._batches.get(call.uid)) is not None:
                 batch.ends = float("-inf")
         try:
@@ -492,19 +653,18 @@ class Trash(ChangeHook, Placed):
                 raise
             raise _CannotKeep("the volume is full") from error
 
-    async def _reserve(self, call: Call, path: str, is_dir: bool) -> tuple[Gfid, Loc]:
-        """Return the caller's directory, and a free entry for `path` in a batch. For a directory, return that one."""
-        parent = path if is_dir else path.rpartition("/")[0]
+    async def _reserve(self, call: Call, path: str, kind: RecordKind | None) -> tuple[_Batch, Loc]:
+        """Return a batch and a free entry for `path` in it. For a record, create a directory there and return that."""
+        parent, is_dir = path if kind else path.rpartition("/")[0], kind is RecordKind.DIRECTORY
         async with self.locked(f"user {call.uid}"):
             batch = self._batches.get(call.uid)
             if batch is None or self.seams.clock.monotonic() >= batch.ends or not batch.has_place_for(path, is_dir):
                 batch = await self._begin_batch(call)
-            for each in _prefixes(parent):
+            for each in prefixes(parent):
                 if each not in batch.directories:
                     above, _, name = each.rpartition("/")
                     batch.directories[each] = await self._mkdir(call, batch.directories[above], name)
-            if not is_dir:
-                batch.files.add(path)
+            batch.items.add(path)
         directory = batch.directories[parent]
         try:  # the user may have restored this directory with `mv`
             is_in_place = (await self._as_root.iatt(batch.path + parent)).gfid == directory
@@ -512,7 +672,7 @@ class Trash(ChangeHook, Placed):
             is_in_place = False
         if not is_in_place:
             raise fail(errno.ESTALE, batch.path + parent)
-        return batch.home, Loc(directory) if is_dir else Loc(parent=directory, name=os.fsencode(os.path.basename(path)))
+        return batch, Loc(directory) if kind else Loc(parent=directory, name=os.fsencode(os.path.basename(path)))
 
     async def _begin_batch(self, call: Call) -> _Batch:
         if not self._batches:  # a short-lived process never reaches the periodic expiry
@@ -528,8 +688,7 @@ class Trash(ChangeHook, Placed):
     def _new_name(self) -> str:
         """Return a name that sorts after all earlier ones of this node, and differs from those of other clients."""
         self._last_name_us = max(self.seams.clock.time_ns() // 1000, self._last_name_us + 1)
-        time = _EPOCH + timedelta(microseconds=self._last_name_us)
-        return f"{time.strftime(_TIME_FORMAT)}-{self.seams.random.getrandbits(32):08x}"
+        return batch_name(self._last_name_us, self.seams.random)
 
     async def _own_directory(self, parent: Gfid, name: bytes, mode: int, uid: int, gid: int) -> Gfid:
         """Find or create a directory, and correct its owner, who could otherwise read another user's items."""
@@ -551,7 +710,7 @@ class Trash(ChangeHook, Placed):
         made = await self.child.mkdir(self._making(call), Loc(parent=parent, name=os.fsencode(name)), 0o700, 0)
         return made.iatt.gfid
 
-    async def _chown(self, gfid: Gfid, uid: int, gid: int) -> bool:
+    async def _chown(self, gfid: Gfid, uid: int | None, gid: int) -> bool:
         """Return False if the brick does not run as root. Its own user then owns everything."""
         try:
             await self.child.setattr(ROOT, Loc(gfid), NewAttributes(uid=uid, gid=gid))
@@ -563,45 +722,49 @@ class Trash(ChangeHook, Placed):
         return call.with_xdata({"gfid-req": self.seams.new_gfid()})
 
     # --- expiry -------------------------------------------------------------------------------------------------------
-    # It runs as root in directories that users own, so it goes by gfids: a path could lead through a symlink.
 
     async def _allocating(self, name: str, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
         """Run a fop that needs space. The trash gives way shortly before the volume is full, or else after ENOSPC.
 
         The error alone would come too late: a mirror reports none if only one replica is full, and degrades instead.
-        Only `mkdir` waits for the error, because a restore creates directories and must not expire its own items.
+        Only `mkdir` and `link` wait for the error, because a restore uses them and must not expire its own items.
         """
-        data = args[2] if len(args) > 2 else None
-        needed = len(data) if isinstance(data, bytes | bytearray | memoryview) else ENTRY_BYTES
-        self._unchecked_bytes -= needed
-        if self._unchecked_bytes < 0 and name != "mkdir":
-            await self._check_space(needed)
-        try:
-            return await fop(*args, **kwargs)
-        except OSError as error:
-            if error.errno != errno.ENOSPC or is_outcome_unknown(error):
-                raise
-        await self._free_space()
-        return await fop(*args, **kwargs)
+        fd, needed = _allocation(name, args)
+        certain = needed if name == "writev" else ENTRY_BYTES  # a range may be allocated already
+        self._unchecked_bytes -= max(needed, 0)
+        if self._unchecked_bytes < 0 and name not in ("mkdir", "link"):
+            await self._check_space(certain)
+        while True:
+            expiries = self._expiries
+            try:
+                return await fop(*args, **kwargs)
+            except OSError as error:
+                if error.errno != errno.ENOSPC or is_outcome_unknown(error):
+                    raise
+                await self._give_way(fd, needed, expiries)
+                if self._expiries == expiries:
+                    raise
 
     async def _check_space(self, needed: int) -> None:
         with suppress(OSError):
             space = await self.child.statfs(ROOT, ROOT_LOC)
-            spare = space.room - needed - min(space.blocks * space.frsize // 100, CHECK_BYTES)
-            self._unchecked_bytes = min(spare, CHECK_BYTES) if space.blocks else CHECK_BYTES
+            self._unchecked_bytes = min(spare_bytes(space) - needed, RESERVE_BYTES) if space.blocks else RESERVE_BYTES
             if self._unchecked_bytes < 0:
-                await self._free_space()
+                async with self.locked("expiry"):
+                    self._expiries += await self._expiry.for_space(needed)
 
-    async def _free_space(self) -> None:
-        """Remove the oldest batches, however recent, until `FREE_SHARE` is free."""
+    async def _give_way(self, fd: Fd | None, needed: int, expiries: int | None = None) -> None:
+        """Expire items after ENOSPC, unless another task has done so since `_expiries` had the given value."""
         with suppress(OSError):
             async with self.locked("expiry"):
-                space = await self.child.statfs(ROOT, ROOT_LOC)
-                lacking = max(FREE_SHARE.of(space.blocks * space.frsize), FREE_BYTES) - space.room
-                for batch in await self._stored_batches() if lacking > 0 else ():
-                    lacking -= await self._remove(batch)
-                    if lacking <= 0:
-                        return
+                if expiries not in (None, self._expiries):
+                    return
+                if await self._expiry.for_space(needed, ROOT_GFID if fd is None else fd.gfid, failed=fd is not None):
+                    self._expiries += 1
+                    return
+                if fd is not None:  # a pool can move the file to another disk
+                    needed += (await self.child.fstat(ROOT, fd)).iatt.blocks * 512
+                self._expiries += await self._expiry.on_any_disk(needed)
 
     async def _expire_periodically(self) -> None:
         await self.seams.clock.sleep(BATCH_SECONDS)
@@ -613,76 +776,11 @@ class Trash(ChangeHook, Placed):
         """Remove the batches that are older than `keep`. With `by_size`, then the oldest that take too much space."""
         try:
             async with self.locked("expiry"):
-                now, left = self.seams.clock.time_ns() / 1e9, list[_StoredBatch]()
-                for batch in await self._stored_batches():
-                    if batch.time + BATCH_SECONDS + self.keep <= now:
-                        await self._remove(batch)
-                    else:
-                        left.append(batch)
-            excess = await self._excess(left) if by_size and left else 0
-            for batch in left:
-                if excess <= 0 or batch.time + EXPIRY_SECONDS > now:
-                    return
-                excess -= await self._remove(batch)
+                await self._expiry.by_age(self.keep)
+            expiries = self._expiries
+            if by_size and (excess := await self._expiry.excess(self.max_size)) > 0:
+                async with self.locked("expiry"):
+                    if self._expiries == expiries:  # otherwise the measurement is outdated
+                        await self._expiry.by_size(excess)
         except OSError as error:
             log.log(logging.DEBUG if error.errno == errno.ENOTCONN else logging.WARNING, "%s: %s", self.name, error)
-
-    async def _excess(self, batches: Sequence[_StoredBatch]) -> int:
-        """Return the number of bytes to remove in order to meet `max-size` and `FREE_SHARE`."""
-        used = sum([iatt.blocks * 512 for batch in batches async for _, iatt in self._tree(batch)])
-        space = await self.child.statfs(ROOT, ROOT_LOC)
-        total = space.blocks * space.frsize
-        if not total and self.max_size.bytes is None:  # the backend reports no size
-            return 0
-        return max(used - self.max_size.of(total), FREE_SHARE.of(total) - space.room)
-
-    async def _stored_batches(self) -> list[_StoredBatch]:
-        """Return the batches of all users, oldest first."""
-        try:
-            top = (await self.child.lookup(ROOT, Loc(parent=ROOT_GFID, name=self._name))).iatt
-        except FileNotFoundError:
-            return []
-        found = [
-            _StoredBatch(time, Loc(iatt.gfid, home.gfid, name), iatt)
-            for uid, home in (await self._entries_of(top)).items()
-            if uid.isdigit()
-            for name, iatt in (await self._entries_of(home)).items()
-            if (time := batch_time(os.fsdecode(name))) is not None
-        ]
-        return sorted(found, key=lambda batch: batch.time)
-
-    async def _tree(self, batch: _StoredBatch) -> AsyncIterator[tuple[Loc, Iatt]]:
-        """Yield every object of a batch, each directory after its entries."""
-        todo = [(batch.loc, batch.iatt, False)]
-        while todo:
-            loc, iatt, is_listed = todo.pop()
-            if is_listed or not iatt.is_dir:
-                await self.seams.clock.sleep(0)
-                yield loc, iatt
-            else:
-                todo.append((loc, iatt, True))
-                entries = await self._entries_of(iatt)
-                todo += [(Loc(each.gfid, iatt.gfid, name), each, False) for name, each in entries.items()]
-
-    async def _entries_of(self, directory: Iatt) -> dict[bytes, Iatt]:
-        """List a directory. Another client may have removed it, and a brick that is not root may not enter it."""
-        try:
-            return await listing(self.child, ROOT, directory.gfid) if directory.is_dir else {}
-        except OSError as error:
-            if error.errno not in (*GONE, errno.EACCES):
-                raise
-            return {}
-
-    async def _remove(self, batch: _StoredBatch) -> int:
-        """Remove as much of a batch as possible. Return the number of bytes freed."""
-        freed = 0
-        async for loc, iatt in self._tree(batch):
-            try:
-                await (self.child.rmdir if iatt.is_dir else self.child.unlink)(ROOT, loc)
-                freed += iatt.blocks * 512
-            except OSError as error:
-                if error.errno == errno.ENOTCONN:
-                    raise
-                if error.errno not in (*GONE, errno.ENOTEMPTY):
-                    log.warning("%s: cannot expire %r in %s: %s", self.name, loc.name, batch.loc.name.decode(), error)
-        return freed
