@@ -38,7 +38,9 @@ def create(path, stack):
 
 
 def assert_healthy_with_files(run, path):
-    assert run("heal", "--verify", path)[0] == run("status", "--check", path)[0] == 0
+    for command in (("heal", "--verify"), ("status", "--check")):
+        status, output = run(*command, path)
+        assert status == 0, output
     with volgraph.open_sync(path) as vol:
         assert vol.listdir("/") == ["d"]
         assert vol.read_bytes("/d/large") == LARGE
@@ -50,7 +52,7 @@ def test_hinted_copy_moves_files_out_of_misplaced_shard(run):
     (finding,) = [each for each in findings if each["code"] == "misplaced"]
 
     assert run("status", "--check", "old.vol")[0] == 1
-    status, _, warnings = run("check", "old.vol")
+    status, warnings = run("check", "old.vol")
     assert status == 0
     assert finding["message"] in warnings
 
@@ -70,10 +72,10 @@ ABOVE = {
 def test_misplaced_follower_can_be_moved_as_hinted(run, kind):
     create("old.vol", ABOVE[kind](Follow("part", [brick("a")], target=brick("far"))))
 
-    volgraph.to_spec(Follow("offsite", [ABOVE[kind](brick("part", "a"))], target=brick("far"))).save("new.vol")
+    volgraph.to_spec(Follow("offsite", [ABOVE[kind](brick("part", "a"))], target=brick("empty"))).save("new.vol")
 
     assert_healthy_with_files(run, "new.vol")
-    assert Path("far/d/large").read_bytes() == LARGE
+    assert Path("empty/d/large").read_bytes() == LARGE
 
 
 @pytest.mark.parametrize("layout", [(), ("--pool",), ("--tree",)], ids=str)
