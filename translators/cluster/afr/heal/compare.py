@@ -316,8 +316,8 @@ def is_disk(healing: HealContext, child: int) -> bool:
 # another replica was removed has no counters for that replica.
 
 ENTRIES_PER_CALL = 200
-NOTES = ("trusted.afr.", "trusted.volgraph.disk", *UPPER_LAYER_XATTRS)
-"""Prefixes of translator xattrs. The second is for the ids of a unify above, which predate a disk's mirroring."""
+NOTES = ("trusted.afr.", "trusted.volgraph.disk", "trusted.volgraph.follow.", *UPPER_LAYER_XATTRS)
+"""Prefixes of translator xattrs. The ids of a unify or a follower above may predate a disk's mirroring."""
 
 
 @frozen
