@@ -34,7 +34,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, null
 from typing import ClassVar, TypeAlias, TypeVar
 
 from ._attrs import define, field, frozen
-from .following import Lag, RestoreProgress, RestoreReport, RestoreRequest
+from .following import Lag, RestorePoint, RestoreProgress, RestoreReport, RestoreRequest
 from .healing import Backlog, HealHistory, HealProgress, HealReport, HealRequest
 from .status import Problem, Remedy
 from .translator import State, Translator, implementation_of
@@ -412,6 +412,10 @@ class Following(ABC):
     @abstractmethod
     async def restore(self, request: RestoreRequest, progress: RestoreProgress) -> RestoreReport:
         """Copy files back into the volume."""
+
+    async def restore_points(self, path: bytes) -> list[RestorePoint]:
+        """Return what can be restored of a path that is relative to the root, oldest first."""
+        return []
 
 
 # --- several processes on one volume ----------------------------------------------------------------------------------

@@ -39,6 +39,28 @@ class RestoreRequest:
     """After a complete restore of the whole volume, make this volume the owner of the target."""
     anyway: bool = False
     """Take the target over even if something was not restored."""
+    as_of: float | None = None
+    """Restore the last state that the copy had at this time, in seconds since the epoch."""
+    to: bytes | None = None
+    """The directory, relative to the root, that receives `path` instead of its parent. This implies no takeover."""
+    check: bool = False
+    """Write nothing. Read and verify every version at or below `path`."""
+
+
+@frozen
+class RestorePoint:
+    """A state of a directory tree, or a version of a file, that an asynchronous copy can restore."""
+
+    time: float
+    """When the copy recorded it, in seconds since the epoch. As `as_of`, this selects it."""
+    files: int
+    bytes: int
+    changed: int
+    """The number of file versions that were added since the previous point."""
+    pending: int = 0
+    """For a tree: the number of changes of the volume that had not been sent yet. It is 0 for a complete state."""
+    until: float | None = None
+    """For a file: when this version was replaced or removed, if it was."""
 
 
 class RestoreOutcome(StrEnum):
@@ -47,7 +69,7 @@ class RestoreOutcome(StrEnum):
     UNVERIFIED = "unverified"
     """The file was restored, but the index has no checksum for this version."""
     PARTIAL = "partial"
-    """The object was restored without its owner or one of its extended attributes."""
+    """The object was restored without its owner or one of its extended attributes. It may be private then."""
     EXISTS = "exists"
     """The volume has a different object at this path, which was left as it is."""
     FAILED = "failed"
@@ -78,6 +100,21 @@ class RestoreReport:
     took_over: bool = False
     notes: list[RestoreNote] = field(factory=list)
     """At most `NOTES_MAX` for objects that were restored, and as many for those that were not."""
+    checked: int = 0
+    """For a check: the number of objects with the right checksum."""
+    time: float | None = None
+    """When the copy recorded the restored state, in seconds since the epoch."""
+    pending: int = 0
+    """Unless a single file was requested: the number of changes of the volume that had not been sent at that time."""
+    last_complete: float | None = None
+    """If changes were pending: the time of the last state before that had none."""
+    lacks_pending: bool = False
+    """Whether the result lacks those changes. They are the volume's own if it gets its latest state back in place."""
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether everything was restored or verified, and no pending change is missing."""
+        return not (self.missed or self.lacks_pending)
 
 
 RestoreProgress: TypeAlias = Callable[[RestoreReport], object]

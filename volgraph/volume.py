@@ -25,6 +25,7 @@ from .vfs.entry_ops import NO_OBJECT
 from .vfs.file_ops import VolumeFiles
 
 if TYPE_CHECKING:
+    from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport
     from volgraph.graph.healing import HealReport
     from volgraph.graph.healing import Progress as HealSteps
     from volgraph.graph.status.tree import NodeStatus
@@ -185,6 +186,55 @@ class Volume(VolumeFiles):
         from . import trash
 
         return await trash.empty(self, path, older_than)
+
+    # --- the off-site copy -----------------------------------------------------------------------------------------
+
+    async def list_offsite(self, path: StrPath = "/", *, source: str = "") -> list[RestorePoint]:
+        """Return the states of a directory, or the versions of a file, that the off-site copy has, oldest first.
+
+        `source` names the `features/follow` node, if there are several. Raise EINVAL if there is none, and ENOENT if
+        the copy has nothing for `path`.
+        """
+        return await self.admin.restore_points(os.fsdecode(path), source)
+
+    async def restore_offsite(
+        self,
+        path: StrPath = "/",
+        *,
+        as_of: Time | None = None,
+        to: StrPath | None = None,
+        overwrite: bool = False,
+        take_over: bool = True,
+        anyway: bool = False,
+        source: str = "",
+        progress: RestoreProgress | None = None,
+    ) -> RestoreReport:
+        """Copy a file, a directory tree or the whole volume back from the off-site copy.
+
+        A file that fails raises nothing, so test the report's `is_whole`. `source` and errors are as in `list_offsite`.
+
+        - `as_of`: restore the state at this time, a `datetime` or seconds since the epoch. Later files stay.
+        - `to`: a directory of the volume in which to restore `path`, instead of its own.
+        - `overwrite`: replace the files that differ or cannot be read.
+        - `take_over`: after restoring the whole volume in place, make it the owner of the target. If something was not
+          restored, that also needs `anyway`.
+        """
+        return await self.admin.restore(
+            os.fsdecode(path),
+            source=source,
+            overwrite=overwrite,
+            take_over=take_over,
+            anyway=anyway,
+            as_of=as_of if isinstance(as_of, int | float | None) else as_of.timestamp(),
+            to=None if to is None else os.fsdecode(to),
+            progress=progress,
+        )
+
+    async def check_offsite(
+        self, path: StrPath = "/", *, source: str = "", progress: RestoreProgress | None = None
+    ) -> RestoreReport:
+        """Download and verify every version at or below `path`, and write nothing. Test the report's `is_whole`."""
+        return await self.admin.restore(os.fsdecode(path), source=source, check=True, progress=progress)
 
     # --- reloads ---------------------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from volgraph.graph.admin import Finding, MigrationProgress, MigrationReport, Remaining
-from volgraph.graph.following import RestoreProgress, RestoreReport
+from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport
 from volgraph.graph.healing import HealReport, Progress
 from volgraph.graph.status import Problem
 from volgraph.graph.status.tree import NodeStatus
@@ -133,12 +133,19 @@ class Admin(ABC):
         overwrite: bool = False,
         take_over: bool = True,
         anyway: bool = False,
+        as_of: float | None = None,
+        to: str | None = None,
+        check: bool = False,
         progress: RestoreProgress | None = None,
     ) -> RestoreReport:
         """Copy a file, a directory tree or the whole volume back from an off-site copy. See `RestoreRequest`.
 
         `source` names the node that keeps the copy, or its target. Raise EINVAL unless that selects exactly one.
         """
+
+    async def restore_points(self, path: str = "/", source: str = "") -> list[RestorePoint]:
+        """See `Volume.list_offsite`."""
+        return []
 
     # --- rebalancing -------------------------------------------------------------------------------------------------
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from functools import cached_property
+from typing import Any
 
 from volgraph.graph import Graph
 from volgraph.graph.admin import Finding, MigrationProgress, MigrationReport, Remaining, find_all
-from volgraph.graph.following import RestoreProgress, RestoreReport
+from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport
 from volgraph.graph.healing import Backlog, HealReport, Progress
 from volgraph.graph.status import Problem
 from volgraph.graph.status.diagnosis import needs_decision
@@ -112,9 +113,12 @@ class LocalAdmin(Admin):
         return await membership.eject(self.graph, name, undo)
 
     async def restore(
-        self, path: str = "/", *, source: str = "", progress: RestoreProgress | None = None, **options: bool
+        self, path: str = "/", *, source: str = "", progress: RestoreProgress | None = None, **options: Any
     ) -> RestoreReport:
         return await offsite.restore(self.graph, path, source, progress, **options)
+
+    async def restore_points(self, path: str = "/", source: str = "") -> list[RestorePoint]:
+        return await offsite.restore_points(self.graph, path, source)
 
     async def drain(self, name: str, progress: MigrationProgress | None = None) -> MigrationReport:
         return await pools.pool_of(self.graph, name).drain(name, progress or _ignore)

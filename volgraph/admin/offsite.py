@@ -6,18 +6,42 @@ import errno
 import os
 from typing import Any
 
+import attrs
+
 from volgraph.graph import Graph
 from volgraph.graph.admin import Following, find_all
-from volgraph.graph.following import RestoreNote, RestoreOutcome, RestoreProgress, RestoreReport, RestoreRequest
+from volgraph.graph.following import (
+    RestoreNote,
+    RestoreOutcome,
+    RestorePoint,
+    RestoreProgress,
+    RestoreReport,
+    RestoreRequest,
+)
 from volgraph.graph.status import SPEC, Remedy, refusal
+
+SECONDS_MAX = (1 << 63) // 10**9
 
 
 async def restore(
-    graph: Graph, path: str, source: str, progress: RestoreProgress | None, **options: bool
+    graph: Graph, path: str, source: str, progress: RestoreProgress | None, to: str | None = None, **options: Any
 ) -> RestoreReport:
-    """See `Admin.restore`. The path need not exist in the volume, so it is normalized as text."""
-    request = RestoreRequest(os.path.normpath(b"/" + os.fsencode(path)).strip(b"/"), **options)
+    """See `Admin.restore`."""
+    request = RestoreRequest(_relative(path), to=None if to is None else _relative(to), **options)
+    if request.as_of is not None and not abs(request.as_of) < SECONDS_MAX:
+        raise OSError(errno.EINVAL, "the time is out of range")
+    if request.check and (request.as_of, request.to) != (None, None):
+        raise OSError(errno.EINVAL, "a check takes neither as_of nor to")
     return await _follower(graph, source).restore(request, progress or (lambda report: None))
+
+
+async def restore_points(graph: Graph, path: str, source: str) -> list[RestorePoint]:
+    return await _follower(graph, source).restore_points(_relative(path))
+
+
+def _relative(path: str) -> bytes:
+    """The path need not exist in the volume, so it is normalized as text."""
+    return os.path.normpath(b"/" + os.fsencode(path)).strip(b"/")
 
 
 def _follower(graph: Graph, source: str) -> Following:
@@ -41,6 +65,12 @@ def restore_as_json(report: RestoreReport, with_notes: bool = True) -> dict[str,
         "missed": report.missed,
         "is_owner": report.is_owner,
         "took_over": report.took_over,
+        "is_whole": report.is_whole,
+        "checked": report.checked,
+        "time": report.time,
+        "pending": report.pending,
+        "last_complete": report.last_complete,
+        "lacks_pending": report.lacks_pending,
         "notes": [{"outcome": each.outcome, "path": os.fsdecode(each.path), "reason": each.reason} for each in notes],
     }
 
@@ -51,4 +81,24 @@ def restore_from_json(value: Any) -> RestoreReport:
         RestoreNote(RestoreOutcome(each["outcome"]), os.fsencode(each["path"]), str(each["reason"]))
         for each in value["notes"]
     ]
-    return RestoreReport(restored, size, unchanged, missed, bool(value["is_owner"]), bool(value["took_over"]), notes)
+    report = RestoreReport(restored, size, unchanged, missed, bool(value["is_owner"]), bool(value["took_over"]), notes)
+    report.checked, report.pending = (int(value.get(key, 0)) for key in ("checked", "pending"))
+    report.time, report.last_complete = (_time(value.get(key)) for key in ("time", "last_complete"))
+    report.lacks_pending = bool(value.get("lacks_pending"))
+    return report
+
+
+def points_as_json(points: list[RestorePoint]) -> list[dict[str, Any]]:
+    return [attrs.asdict(each) for each in points]
+
+
+def points_from_json(value: Any) -> list[RestorePoint]:
+    counts = ("files", "bytes", "changed", "pending")
+    return [
+        RestorePoint(float(each["time"]), until=_time(each["until"]), **{key: int(each[key]) for key in counts})
+        for each in value
+    ]
+
+
+def _time(value: Any) -> float | None:
+    return None if value is None else float(value)

@@ -298,9 +298,10 @@ async def lost_files(args: argparse.Namespace, where: VolumePath) -> int:
             if args.discard and error.errno == errno.ENOTCONN:
                 error.strerror = f"nothing is removed: {error.strerror}"
             raise
-        missing = missing_children(await volume.admin.current())
+        tree = await volume.admin.current()
+    missing = missing_children(tree)
     kind = "discarded" if args.discard else "lost"
-    for line in found_lines([each for each in found if each.kind in (kind, "failed")], words, where.path):
+    for line in found_lines([each for each in found if each.kind in (kind, "failed")], words, where.path, tree=tree):
         print(line)
     print(f"{sum(each.kind == kind for each in found):,} {kind}")
     for line in missing_lines(missing, words):
@@ -519,7 +520,7 @@ async def heal(args: argparse.Namespace) -> int:
         print(line)
     for line in hint_lines(remedies_on_servers(tree), words):
         print(line)
-    for line in found_lines(found, words, where.path, limit):
+    for line in found_lines(found, words, where.path, limit, tree):
         print(line)
     for line in foreign_owner_hints(volume.graph, report):
         print(line)

@@ -22,6 +22,7 @@ from volgraph.graph.healing import Conflict, HealCode, HealItem, HealProgress, H
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
 from volgraph.graph.status.diagnosis import remedies_in
 from volgraph.graph.status.text import duration, hint, hints
+from volgraph.graph.status.tree import NodeStatus, nodes_of
 from volgraph.volspec.errors import printable
 
 from ..admin.health import offline, with_spec
@@ -31,7 +32,6 @@ from .files import when
 
 if TYPE_CHECKING:
     from volgraph.graph.admin import Finding
-    from volgraph.graph.status.tree import NodeStatus
 
 
 def run_heal(purpose: str, *options: str, path: str = "/") -> Remedy:
@@ -381,8 +381,13 @@ def progress_line(progress: HealProgress, speed: float) -> str:
 # --- findings of a cluster/unify --------------------------------------------------------------------------------------
 
 
-def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limit: float = math.inf) -> Iterator[str]:
-    """Yield the lines for the findings under `path`. Beyond `limit` per kind, findings are only counted."""
+def found_lines(
+    found: Sequence[Finding], spec: SpecWords, path: str = "/", limit: float = math.inf, tree: NodeStatus | None = None
+) -> Iterator[str]:
+    """Yield the lines for the findings under `path`. Beyond `limit` per kind, findings are only counted.
+
+    `tree` is the volume's status, which shows whether it has an off-site copy.
+    """
     shown = Counter[str]()
     lost = sum(each.kind == "lost" for each in found)
     for each in found:
@@ -410,18 +415,27 @@ def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limi
     if shown["double"]:
         yield "warning: --keep removes the other versions of the file; copy those that you need from their disks first"
     if lost:
-        entries = "its entry" if lost == 1 else f"these {lost:,} entries"
-        remedies = [
-            run_heal("if a file was removed out of band or by fsck, its data may remain; without delay", "--adopt"),
-            Remedy("to restore lost files from a backup, remove their entries first, or rsync skips them"),
-            run_heal(f"if the disk does not come back, to remove {entries}", "--lost", "--discard", path=path),
-        ]
-        yield from hints(remedies, spec)
+        yield from hints(_lost_remedies(lost, path, tree), spec)
     if any(each.kind == "stray" for each in found):
         yield hint(run_heal("to add the stray files to the volume", "--adopt"), spec)
     for few in (each.note for each in found if each.kind == "few"):
         yield f"{'1 file has' if few == '1' else f'{few} files have'} fewer replicas than the pattern asks for"
         yield hint(Remedy("to add them", ("volgraph", "balance", SPEC)), spec)
+
+
+def _lost_remedies(count: int, path: str, tree: NodeStatus | None) -> Iterator[Remedy]:
+    yield run_heal("if a file was removed out of band or by fsck, its data may remain; without delay", "--adopt")
+    followers = [node.name for node in nodes_of(tree) if node.lag is not None] if tree else []
+    for name in followers:
+        source = ("--from", name) if len(followers) > 1 else ()
+        command = ("volgraph", "restore", *source, SPEC if path == "/" else f"{SPEC}:{path}")
+        yield Remedy(f"to restore lost files from {name}", command)
+    if followers:
+        yield run_heal("only after that, to give up the files that are still lost", "--lost", "--discard", path=path)
+    else:
+        entries = "its entry" if count == 1 else f"these {count:,} entries"
+        yield Remedy("to restore lost files from a backup, remove their entries first, or rsync skips them")
+        yield run_heal(f"if the disk does not come back, to remove {entries}", "--lost", "--discard", path=path)
 
 
 def is_left(found: Sequence[Finding]) -> bool:

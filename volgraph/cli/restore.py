@@ -6,31 +6,54 @@ import argparse
 import json
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from volgraph.graph.following import RestoreOutcome, RestoreReport
+from volgraph.graph.following import RestoreOutcome, RestorePoint, RestoreReport
 from volgraph.graph.status import SPEC, Remedy, SpecWords
 from volgraph.graph.status.text import hints, human
 from volgraph.volspec.errors import printable
 
-from ..admin.offsite import restore_as_json
-from .common import UsageError, add_command, add_spec_options, at_work, opened, path_or_root, run, spec_options_of
+from ..admin.offsite import points_as_json, restore_as_json
+from .common import (
+    UsageError,
+    add_command,
+    add_spec_options,
+    at_work,
+    moment,
+    opened,
+    path_or_root,
+    run,
+    spec_options_of,
+    table,
+)
 from .heal_output import PeriodicProgress
 
 ABOUT = (
     "The spec must have a features/follow volume. Files that exist in the volume are left as they are, unless"
     " --overwrite is given, and an interrupted restore resumes when it is run again. A complete restore of the whole"
     " volume takes the target over: from then on it follows this volume, and refuses the one that it was copied from."
-    " The exit status is 1 if anything was not restored."
+    " The exit status is 1 if anything was not restored, or if the result lacks uploads that were pending."
 )
+WRITING_FLAGS = ("as_of", "to", "overwrite", "no_takeover", "anyway")
 
 
 def register(commands: Any) -> None:
     parser = add_command(commands, "restore", ABOUT)
     parser.add_argument("spec", metavar="SPEC", help="the volume, or SPEC:/path in place of PATH")
     parser.add_argument("path", nargs="?", metavar="PATH", help="a file or directory tree (default: the whole volume)")
-    parser.add_argument("--overwrite", action="store_true", help="replace files that differ from the copy")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--list", action="store_true", help="show the available times, or the versions of a file")
+    mode.add_argument("--check", action="store_true", help="download and verify every version, and write nothing")
+    parser.add_argument(
+        "--as-of",
+        type=moment,
+        metavar="TIME",
+        help="restore the state at this time: '2026-12-29 16:00', 16:00, 'yesterday 16:00', or an age such as 2h",
+    )
+    parser.add_argument("--to", metavar="DIR", help="put PATH into this directory of the volume instead")
+    parser.add_argument("--overwrite", action="store_true", help="replace files that differ or cannot be read")
     owner = parser.add_mutually_exclusive_group()
     owner.add_argument(
         "--no-takeover", action="store_true", help="leave the target to its present volume, as for a rehearsal"
@@ -53,40 +76,128 @@ async def restore(args: argparse.Namespace) -> int:
     if args.path is not None and (where.path != "/" or not args.path):
         raise UsageError("restore takes one path", "write SPEC /path, or SPEC:/path")
     path = os.path.normpath("/" + (args.path or where.path).lstrip("/"))
+    _check_flags(args, path)
+    if args.to is not None:
+        args.to = os.path.normpath("/" + args.to.removeprefix(f"{where.spec}:").lstrip("/"))
+    spec = SpecWords(where.spec, spec_options_of(args))
+    return await (_list if args.list else _transfer)(args, where.spec, path, spec)
+
+
+def _check_flags(args: argparse.Namespace, path: str) -> None:
+    for flag in WRITING_FLAGS if args.list or args.check else ():
+        if getattr(args, flag) not in (None, False):
+            raise UsageError(f"restore --{'list' if args.list else 'check'} does not take --{flag.replace('_', '-')}")
+    if args.to == "":
+        raise UsageError("DIR is empty", "name a directory of the volume, such as /restored")
+    if args.anyway and args.to:
+        raise UsageError("restore --to never takes the target over", "omit --anyway")
     if args.anyway and path != "/":
         raise UsageError("restore --anyway needs the whole volume", "omit the path")
-    title = f"{where.spec}:{path}: restoring"
-    async with opened(args, where.spec) as volume:
+
+
+async def _list(args: argparse.Namespace, name: str, path: str, spec: SpecWords) -> int:
+    async with opened(args, name) as volume:
+        points = await volume.list_offsite(path, source=args.source)
+    if args.format == "json":
+        print(json.dumps(points_as_json(points), indent=2))
+    else:
+        table(("time", "files", "size", "changed", "state"), list(map(_point_row, points)))
+        beside = _command("to restore one beside the present files", args, path, "--as-of", "TIME", "--to", "/restored")
+        print(*hints([beside], spec), sep="\n")
+    return 0
+
+
+async def _transfer(args: argparse.Namespace, name: str, path: str, spec: SpecWords) -> int:
+    title = f"{name}:{path}: {'checking' if args.check else 'restoring'}"
+    async with opened(args, name) as volume:
         with at_work(title, PeriodicProgress(title, time.monotonic).say) as say:
-            report = await volume.admin.restore(
-                path,
-                source=args.source,
-                overwrite=args.overwrite,
-                take_over=not args.no_takeover,
-                anyway=args.anyway,
-                progress=lambda step: say(f"{step.restored:,} restored, {human(step.bytes)}"),
-            )
+
+            def progress(step: RestoreReport) -> None:
+                say(f"{step.restored + step.checked:,} done, {human(step.bytes)}")
+
+            if args.check:
+                report = await volume.check_offsite(path, source=args.source, progress=progress)
+            else:
+                report = await volume.restore_offsite(
+                    path,
+                    as_of=args.as_of,
+                    to=args.to,
+                    overwrite=args.overwrite,
+                    take_over=not args.no_takeover,
+                    anyway=args.anyway,
+                    source=args.source,
+                    progress=progress,
+                )
     if args.format == "json":
         print(json.dumps(restore_as_json(report), indent=2))
     else:
-        print(*_lines(report, path, args, SpecWords(where.spec, spec_options_of(args))), sep="\n")
-    return int(bool(report.missed))
+        for note in report.notes:
+            print(printable(f"{note.outcome:11}  {os.fsdecode(note.path)}  ({note.reason})"))
+        for line in _check_summary(report) if args.check else _summary(report, args, name, path):
+            print(*hints([line], spec) if isinstance(line, Remedy) else [printable(line)])
+    return int(not report.is_whole)
 
 
-def _lines(report: RestoreReport, path: str, args: argparse.Namespace, spec: SpecWords) -> Iterator[str]:
-    def again(purpose: str, option: str) -> Remedy:
-        source = ("--from", args.source) if args.source else ()
-        return Remedy(purpose, ("volgraph", "restore", option, *source, SPEC if path == "/" else f"{SPEC}:{path}"))
+# --- text output ------------------------------------------------------------------------------------------------------
 
-    for note in report.notes:
-        yield printable(f"{note.outcome:11}  {os.fsdecode(note.path)}  ({note.reason})")
+
+def time_text(seconds: float) -> str:
+    """Format the time of a state so that --as-of selects it: rounded up, and with its zone in a repeated hour."""
+    try:
+        zoned = (datetime.fromtimestamp(seconds, UTC) + timedelta(microseconds=999)).astimezone()
+        local = zoned.replace(tzinfo=None)
+        return (local if local.astimezone() == zoned else zoned).isoformat(" ", "milliseconds")
+    except (OverflowError, ValueError, OSError):  # the index may hold any number
+        return f"@{seconds}"
+
+
+def _point_row(point: RestorePoint) -> Sequence[str]:
+    state = f"{point.pending:,} pending" if point.pending else "complete"
+    until = "" if point.until is None else f", until {time_text(point.until)}"
+    return time_text(point.time), f"{point.files:,}", human(point.bytes), f"{point.changed:,}", state + until
+
+
+def _command(purpose: str, args: argparse.Namespace, path: str, *options: str) -> Remedy:
+    source = ("--from", args.source) if args.source else ()
+    return Remedy(purpose, ("volgraph", "restore", *options, *source, SPEC if path == "/" else f"{SPEC}:{path}"))
+
+
+def _pending_warning(report: RestoreReport) -> str:
+    complete = report.last_complete
+    earlier = "no earlier state is complete" if complete is None else f"the last complete one is {time_text(complete)}"
+    return f"warning: this state is incomplete, with {report.pending:,} pending; {earlier}"
+
+
+def _check_summary(report: RestoreReport) -> Iterator[str | Remedy]:
+    yield f"{report.checked:,} verified ({human(report.bytes)}), {report.missed:,} failed"
+    if report.pending:
+        yield _pending_warning(report)
+    if report.missed:
+        purpose = "if the volume still has all its files, move the damaged objects off the target; to send them again"
+        yield Remedy(purpose, ("volgraph", "heal", SPEC))
+
+
+def _summary(report: RestoreReport, args: argparse.Namespace, name: str, path: str) -> Iterator[str | Remedy]:
+    same = [*(("--to", args.to) if args.to else ()), *(("--no-takeover",) if args.no_takeover else ())]
     counts = f"{report.unchanged:,} unchanged, {report.missed:,} not restored"
     yield f"{report.restored:,} restored ({human(report.bytes)}), {counts}"
+    if args.as_of is not None and report.time is not None:
+        same += ["--as-of", time_text(report.time)]
+        yield f"this is the state of {time_text(report.time)}"
+    if args.to:
+        yield f"the files are in {name}:{args.to}"
+    if report.pending:
+        yield _pending_warning(report)
+    if report.last_complete is not None:
+        earlier = ("--as-of", time_text(report.last_complete), "--to", "/last-complete")
+        yield _command("to restore that beside the present files", args, path, *earlier)
     if any(note.outcome is RestoreOutcome.EXISTS for note in report.notes):
-        yield from hints([again("to replace the files that exist", "--overwrite")], spec)
+        yield _command("to replace the files that exist", args, path, "--overwrite", *same)
+    elif not report.restored and args.as_of is None:
+        yield _command("to see the earlier states", args, path, "--list")
     if report.took_over:
         yield "the target now follows this volume"
-        yield from hints([Remedy("to record that there", ("volgraph", "heal", SPEC))], spec)
-    elif not report.is_owner and path == "/" and not args.no_takeover:
+        yield Remedy("to record that there", ("volgraph", "heal", SPEC))
+    elif not report.is_owner and path == "/" and not (args.no_takeover or args.to):
         yield "the target still belongs to the volume that it was copied from"
-        yield from hints([again("to take it over, and give up what was not restored", "--anyway")], spec)
+        yield _command("to take it over, and give up what was not restored", args, path, "--anyway", *same)

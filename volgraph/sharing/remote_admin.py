@@ -7,7 +7,7 @@ from typing import Any, ClassVar, TypeAlias, TypeVar
 
 from volgraph.graph import State, Translator
 from volgraph.graph.admin import Finding, MigrationProgress, MigrationReport, Remaining
-from volgraph.graph.following import RestoreProgress, RestoreReport
+from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport
 from volgraph.graph.healing import HealReport, Progress
 from volgraph.graph.status import Problem
 from volgraph.graph.status.probe import status_of
@@ -90,7 +90,11 @@ class RemoteAdmin(Admin):
     async def restore(
         self, path: str = "/", *, progress: RestoreProgress | None = None, **options: Any
     ) -> RestoreReport:
-        return await self._request("restore", progress, path=path, **options)
+        given = {name: value for name, value in options.items() if value is not None}  # an older owner knows fewer
+        return await self._request("restore", progress, path=path, **given)
+
+    async def restore_points(self, path: str = "/", source: str = "") -> list[RestorePoint]:
+        return await self._request("restore_points", path=path, source=source)
 
     async def drain(self, name: str, progress: MigrationProgress | None = None) -> MigrationReport:
         return await self._request("drain", progress, name=name)

@@ -36,7 +36,7 @@ from volgraph.volspec import SpecError, parse
 from ..admin import LocalAdmin
 from ..admin.encoding import report_as_json, report_from_json
 from ..admin.membership import children_of_mirrors
-from ..admin.offsite import restore_as_json, restore_from_json
+from ..admin.offsite import points_as_json, points_from_json, restore_as_json, restore_from_json
 from ..text import spec_file
 from ..vfs.client import down_reasons
 from .fingerprint import described
@@ -208,6 +208,7 @@ REQUESTS: Mapping[str, Request] = {
     "forget": Request(LocalAdmin.forget, Codec(_remaining_as_json, _remaining_from_json)),
     "eject": Request(LocalAdmin.eject, Codec(decode=lambda points: list(map(str, points)))),
     "restore": Request(LocalAdmin.restore, RESTORE, RESTORE_STEP, 0.5),
+    "restore_points": Request(LocalAdmin.restore_points, Codec(points_as_json, points_from_json)),
     "drain": Request(LocalAdmin.drain, MIGRATION, MIGRATION_STEP, 0.5),
     "undo_drain": Request(LocalAdmin.undo_drain),
     "balance": Request(LocalAdmin.balance, MIGRATION, MIGRATION_STEP, 0.5),

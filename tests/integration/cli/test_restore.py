@@ -2,14 +2,19 @@
 
 import json
 import os
+import shlex
 import shutil
 import subprocess
+import time
 
 import pytest
 
+import volgraph
 from tests.support.commands import VOLGRAPH
 from tests.support.mirrors import mirror_volfile
 from tests.support.waiting import wait_until
+from volgraph.cli.common import moment
+from volgraph.cli.restore import time_text
 
 FOLLOW = """\
 volume far
@@ -76,6 +81,14 @@ def test_the_target_is_taken_over_only_by_a_complete_restore_or_on_request(folde
         (("v.vol", ""), 2),
         (("v.vol:/docs", "/docs"), 2),
         (("--anyway", "v.vol:/docs"), 2),
+        (("--anyway", "--to", "/old", "v.vol"), 2),
+        (("--to", "", "v.vol"), 2),
+        (("--to", "/docs/one", "v.vol"), 1),
+        (("--list", "--overwrite", "v.vol"), 2),
+        (("--list", "v.vol", "/never"), 1),
+        (("--check", "--as-of", "1h", "v.vol"), 2),
+        (("--as-of", "1969-01-01", "v.vol"), 1),
+        (("--as-of", "99999999999w", "v.vol"), 1),
         (("--from", "nowhere", "v.vol"), 1),
         (("--top", "mirror", "v.vol"), 1),
     ],
@@ -124,11 +137,101 @@ def test_a_keeper_resumes_when_the_target_is_back_and_restores_for_other_process
             (folder / "b/docs/two").write_text("TWO")
             status, output = run("restore", "--overwrite", "v.vol", "/docs")
             assert (status, output.split()[:2]) == (0, ["1", "restored"])
+
+            with volgraph.open_sync("v.vol") as volume:
+                version = volume.list_offsite("/docs/one")[0]
+                assert volume.check_offsite().checked == 2
+                assert volume.restore_offsite("/docs/one", as_of=version.time, to="/old").time == version.time
+                assert volume.read_text("/old/one") == "one"
         finally:
             keeper.terminate()
 
     assert keeper.returncode == 0
     assert (folder / "b/docs/two").read_text() == "two"
+
+
+def hinted(output, word):
+    """Return the arguments of the first hinted command that has this word."""
+    commands = (shlex.split(line.partition("run: volgraph ")[2]) for line in output.splitlines())
+    return next(words for words in commands if word in words)
+
+
+def test_listed_time_selects_its_version_and_hints_keep_the_options(folder, run):
+    run("cp", "docs/two", "v.vol:/docs/one")
+    run("heal", "v.vol")
+    first = run("restore", "--list", "v.vol", "/docs/one")[1].splitlines()[1].split("  ")[0]
+    assert run("restore", "--to", "v.vol:/old", "v.vol", "/docs/one")[0] == 0
+
+    status, output = run("restore", "--as-of", first, "--to", "old", "v.vol", "/docs/one")
+
+    assert (status, run(*hinted(output, "--overwrite"))[0]) == (1, 0)
+    assert [(folder / f"a/{name}/one").read_text() for name in ("old", "docs")] == ["one", "two"]
+
+
+def test_printed_time_is_unambiguous_when_the_clocks_go_back(monkeypatch):
+    times = [1_729_989_000.25 + hours * 3600 for hours in range(3)]  # 02:30, 02:30 and 03:30
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+            time.tzset()
+            assert [moment(time_text(each)) for each in times] == times
+    finally:
+        time.tzset()
+
+
+def test_check_finds_bit_rot_and_its_hint_repairs_it(folder, run):
+    assert run("restore", "--check", "v.vol")[0] == 0
+    rotten = folder / "far/docs/one"
+    mtime = rotten.stat().st_mtime_ns
+    rotten.write_text("rot")
+    os.utime(rotten, ns=(mtime, mtime))
+
+    status, output = run("restore", "--check", "v.vol")
+    assert (status, output.split()[:2]) == (1, ["failed", "/docs/one"])
+
+    rotten.unlink()
+    assert run(*hinted(output, "heal"))[0] == run("restore", "--check", "v.vol")[0] == 0
+
+
+def test_holes_are_restored_as_holes(folder, run):
+    with volgraph.open_sync("v.vol") as volume, volume.open("/image", "wb") as file:
+        for megabytes in range(8):
+            file.seek(megabytes << 20)
+            file.write(b"data")
+        file.truncate(9 << 20)
+    run("heal", "v.vol")
+
+    assert run("restore", "--to", "/old", "v.vol", "/image")[0] == 0
+
+    assert (folder / "a/old/image").read_bytes() == (folder / "a/image").read_bytes()
+    assert (folder / "a/old/image").stat().st_blocks * 512 < 1 << 20
+
+
+@pytest.mark.parametrize("flag", ["--accept", "--forget"])
+def test_hints_for_lost_pool_files_put_restore_before_discard(flag, tmp_path, monkeypatch, run):
+    monkeypatch.chdir(tmp_path)
+    for name in ("a", "b", "names", "far"):
+        os.mkdir(name)
+    brick = "volume {0}\n type storage/posix\n option directory {0}\nend-volume\n".format
+    pool = "volume pool\n type cluster/unify\n option namespace names\n option scheduler rr\n"
+    pool += " subvolumes a b\nend-volume\n"
+    spec = "".join(map(brick, ("a", "b", "names"))) + pool + FOLLOW.replace("${delay}", "1h").replace("mirror", "pool")
+    (tmp_path / "v.vol").write_text(spec)
+    with volgraph.open_sync("v.vol") as volume:
+        for name in "xy":
+            volume.write_text(name, name)
+        volume.heal()
+    shutil.rmtree("b")
+    if flag == "--accept":
+        os.mkdir("b")
+    run("heal", flag, "b", "v.vol")
+    if flag == "--forget":
+        (tmp_path / "v.vol").write_text(spec.replace(brick("b"), "").replace("subvolumes a b", "subvolumes a"))
+
+    for _, output in (run("heal", "v.vol"), run("heal", "--lost", "v.vol")):
+        assert output.index("volgraph restore") < output.index("--discard")
+    assert run(*hinted(output, "restore"))[0] == run("heal", "v.vol")[0] == 0
+    assert run("cat", "v.vol:/x", "v.vol:/y") == (0, "xy")
 
 
 def test_the_demo_passes_its_checks(tmp_path):
@@ -137,5 +240,5 @@ def test_the_demo_passes_its_checks(tmp_path):
     )
 
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.count("   ok ") == 7
+    assert done.stdout.count("   ok ") == 11
     assert os.listdir(tmp_path) == []

@@ -8,7 +8,8 @@ sender    rounds: sends what differs between that tree and the index
 reader    reads one version of a file that may be changing
 objects   writes, reuses and deletes the target's objects, and saves those that the history needs
 history   the rows of earlier times; expiry and thinning
-restore   rebuilds files from the target
+restore   rebuilds files from the target; `unreadable` decides on those that the volume cannot read
+retrieval selects and lists states, and verifies objects, for `restore` and `restore --check`
 store     the format on the target: owner record, index segments, object keys
 state     the volume's id and the summary of the last round, on the volume's root
 catalog   the temporary SQLite tables that all of these work on

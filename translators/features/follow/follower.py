@@ -7,7 +7,7 @@ import hashlib
 import logging
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from itertools import islice
 from typing import NamedTuple
 
@@ -28,7 +28,7 @@ from volgraph.graph import (
     children_first,
 )
 from volgraph.graph.admin import Diagnosable, Following
-from volgraph.graph.following import Lag, RestoreProgress, RestoreReport, RestoreRequest
+from volgraph.graph.following import Lag, RestorePoint, RestoreProgress, RestoreReport, RestoreRequest
 from volgraph.graph.healing import HealItem, HealProgress, HealReport, HealRequest, NamedPath
 from volgraph.graph.helpers import STEP_NS
 from volgraph.graph.status import SPEC, Impact, Problem, Remedy, cause_of, one_line, remedies_of
@@ -40,6 +40,7 @@ from .changes import Changes
 from .helpers import paced, reason_of
 from .objects import NO_SPACE
 from .restore import Restore
+from .retrieval import Check, restore_points
 from .sender import RETRY_SECONDS_MAX, Sender, retry_seconds
 from .state import SUMMARY_PREFIX, Summary
 from .store import EMPTIED, MAY_BE_DAMAGED, NOT_OWNER, RESTORE, TARGET_FULL, Store, text_of
@@ -389,16 +390,30 @@ class Follower(Following, Diagnosable):
     # --- restore ------------------------------------------------------------------------------------------------------
 
     async def restore(self, request: RestoreRequest, progress: RestoreProgress) -> RestoreReport:
+        if request.check:
+            async with self._turn:  # a round would replace and delete objects meanwhile
+                with self._separate_store() as store:
+                    return await Check(self._child, store, request, progress).run()
         self._background.cancel()  # the round may take days, or be about to delete what is wanted
         async with self._turn:
             try:
-                with closing(Catalog()) as catalog:
-                    report = await Restore(self._child, self._store(catalog), request, progress).run()
-            except sqlite3.Error as error:
-                raise OSError(errno.EIO, f"cannot use a temporary file: {error}") from None
+                with self._separate_store() as store:
+                    report = await Restore(self._child, store, request, progress).run()
             finally:
                 self._changes.record_everything()
                 self._node.rise(ObjectsChanged(self._node))
             if report.took_over:
                 await self._forget_rounds()
             return report
+
+    async def restore_points(self, path: bytes) -> list[RestorePoint]:
+        with self._separate_store() as store:
+            return await restore_points(store, path)
+
+    @contextmanager
+    def _separate_store(self) -> Iterator[Store]:
+        try:
+            with closing(Catalog()) as catalog:
+                yield self._store(catalog)
+        except sqlite3.Error as error:
+            raise OSError(errno.EIO, f"cannot use a temporary file: {error}") from None

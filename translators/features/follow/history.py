@@ -25,6 +25,8 @@ STABLE_NS = 600 * 10**9
 """A version that lasted this long is never thinned."""
 GRID_NS = 3600 * 10**9
 """The state at each multiple of this time is never thinned."""
+SPACING_NS = 10**6
+"""The least time between states, so that a time in milliseconds can select each."""
 UNKNOWN = -1
 """The `pending` of a state that depends on a lost segment."""
 CURRENT = TIME_MAX
@@ -155,9 +157,13 @@ class History:
         self._thinned_until = end
 
     def _is_intermediate(self, gap: Gap, row: Row) -> bool:
-        """Return whether a version of a file lies between two others, and its object has made way for them."""
+        """Return whether a version of a file lies between two others, and its object has made way for them.
+
+        One that an older version has replaced does not count, because a restore must not shorten the history.
+        """
         has_earlier = self._one("SELECT 1 FROM versions WHERE path = ? AND until = ?", gap.path, gap.since)
-        has_later = self._one("SELECT 1 FROM versions WHERE path = ? AND since = ? AND size > 0", gap.path, gap.until)
+        later = self._one("SELECT fields FROM versions WHERE path = ? AND since = ? AND size > 0", gap.path, gap.until)
+        has_later = later and parse_row(later[0]).mtime >= row.mtime
         is_in_place = row.key.encode() == gap.path and self._catalog.is_intact(row)  # other paths may rely on it
         return bool(row.key and has_earlier and has_later and not is_in_place)
 
@@ -170,7 +176,7 @@ class History:
 
     def next_time(self, now: int) -> int:
         """Return the time for a new state. Times increase even if the clock is set back."""
-        return max(now, self.latest.time + 1 if self.latest else 1)
+        return max(now, self.latest.time + SPACING_NS if self.latest else 1)
 
     def states(self, top: bytes = b"", with_damaged: bool = False) -> Iterator[State]:
         """Yield the states, oldest first, in which no file at or below `top` has been thinned."""

@@ -9,91 +9,72 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import logging
 import os
 import stat
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import takewhile
-from typing import Any
+from typing import Any, NamedTuple
 
 import anyio
 
-from volgraph.graph import (
-    ROOT_LOC,
-    Call,
-    Fd,
-    Gfid,
-    Iatt,
-    Loc,
-    NewAttributes,
-    State,
-    Translator,
-    read_in_full,
-    write_in_full,
-)
-from volgraph.graph.following import (
-    NOTES_MAX,
-    RestoreNote,
-    RestoreOutcome,
-    RestoreProgress,
-    RestoreReport,
-    RestoreRequest,
-)
-from volgraph.translators.common.encryption import Unsealer
+from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Iatt, Loc, NewAttributes, State, Translator, fail, read_in_full
+from volgraph.graph.errors import ReplicasDiffer
+from volgraph.graph.following import RestoreOutcome, RestoreProgress, RestoreReport, RestoreRequest
+from volgraph.graph.sparse import write_sparse
 
 from .catalog import Entry, Row
 from .helpers import ancestors_of, for_each, look_up, making, name_of, paced, parent_of, reason_of
+from .retrieval import CONCURRENCY, MISSING, NO_CHECKSUM, Retrieval
 from .scanner import RESTORING
 from .state import new_volume_id, volume_id
-from .store import MARKER, META, OTHER_KEY, Outdated, Store, bytes_of, described_by, own_key
+from .store import META, Outdated, Store, bytes_of
 from .target import PIECE_BYTES
+from .unreadable import UNREADABLE, Exists, UnreadableFiles, find_readable
 
-CONCURRENCY = 16
+log = logging.getLogger("volgraph")
+
 CLEANUP_SECONDS = 5.0
-FAILURES_MAX = 100
-"""After this many failed downloads in a row, the target is taken to be offline."""
 NOT_PERMITTED = (errno.EPERM, errno.EACCES, errno.EOPNOTSUPP, errno.EINVAL, errno.E2BIG, errno.ERANGE)
-SET_ID = stat.S_ISUID | stat.S_ISGID
+ACCESS_ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
 UNFINISHED = stat.S_ISVTX | 0o700
 """The mode of a new directory until its entries are restored. By it, a later restore knows that it must finish one."""
-MISSED = (RestoreOutcome.EXISTS, RestoreOutcome.FAILED)
 DIFFERENT = "the volume has a different version"
-DAMAGED = "it is damaged on the target"
 
 
-class Exists(Exception):
-    """The volume has another object at a path."""
+class Occupant(NamedTuple):
+    """What the volume has at the place of a row. The default is nothing."""
+
+    equal: Iatt | None = None
+    """The object, if it has the row's contents."""
+    why_replaced: str = ""
+    in_conflict: bool = False
 
 
-class Restore:
-    """One restore. The catalog's tree holds the objects that the volume is known to have in their restored form."""
+class Restore(Retrieval):
+    """One restore. The catalog's tree holds the objects that the volume is known to have in their restored form.
+
+    All paths are those of the index. With `to`, that directory stands in the tree for the parent of the requested path.
+    """
 
     def __init__(self, volume: Translator, store: Store, request: RestoreRequest, progress: RestoreProgress) -> None:
-        self._volume, self._store, self._catalog = volume, store, store.catalog
-        self._request, self._progress = request, progress
+        super().__init__(volume, store, request, progress)
         self._call = Call()
-        self._report = RestoreReport()
-        self._noted = Counter[bool]()
-        self._failures = 0
+        self._unreadable = UnreadableFiles(volume, request.overwrite)
+        self._base = b"" if request.to is None else parent_of(request.path)
 
     async def run(self) -> RestoreReport:
-        store, report, request = self._store, self._report, self._request
-        if not await store.read_owner():
-            raise OSError(errno.ENOENT, f"{store.location} holds no copy of a volume")
-        await store.unlock()
-        await store.load()
-        if not self._catalog.row_count and not store.damage and any(map(OTHER_KEY.fullmatch, self._catalog.keys())):
-            self._note(RestoreOutcome.FAILED, META.encode(), "the index is missing")
-        await for_each(self._catalog.keys(), self._adopt, CONCURRENCY)
-        for key, reason in store.damage.items():
-            self._note(RestoreOutcome.FAILED, key.encode(), f"{reason}; files may be missing or outdated")
-        if request.path and next(self._rows(), None) is None:
-            raise OSError(errno.ENOENT, f"not found on {store.location}", os.fsdecode(b"/" + request.path))
-        report.is_owner = await volume_id(self._volume) == store.owner
+        report, request = self._report, self._request
+        await self._select_state()
+        report.is_owner = await volume_id(self._volume) == self._store.owner
+        is_repair = report.is_owner and request.as_of is None and request.to is None
+        report.lacks_pending = report.pending > 0 and not is_repair
+        takes_over = request.take_over and not report.is_owner and not request.path and request.to is None
+        await self._note_gaps(everywhere=takes_over)
         await self._restore_objects()
-        if not report.is_owner and request.take_over and not request.path:
+        if takes_over:
             await self._take_over()
         return report
 
@@ -109,38 +90,25 @@ class Restore:
             await store.take_over(await volume_id(self._volume) or await new_volume_id(self._volume))
             report.is_owner = report.took_over = True
 
-    async def _adopt(self, key: str) -> None:
-        """Add a row for a file that a follower uploaded and did not index, or whose segment is damaged."""
-        path, catalog = bytes_of(key), self._catalog
-        if self._store.key is None and own_key(path) and self._is_requested(path) and catalog.row(path) is None:
-            with suppress(FileNotFoundError):
-                if MARKER in await self._store.target.get(key, None):
-                    gfid, now = self._volume.seams.new_gfid().hex(), self._volume.seams.clock.time_ns()
-                    catalog.set_row(path, Row(gfid, stat.S_IFREG | 0o600, os.geteuid(), os.getegid(), now, 0, key=key))
-
-    def _is_requested(self, path: bytes) -> bool:
-        return not self._request.path or (path + b"/").startswith(self._request.path + b"/")
-
     def _rows(self) -> Iterator[tuple[bytes, Row]]:
         return self._catalog.rows(self._request.path)
 
-    def _note(self, outcome: RestoreOutcome, path: bytes, reason: str) -> None:
-        self._report.missed += outcome in MISSED
-        self._noted[outcome in MISSED] += 1
-        if self._noted[outcome in MISSED] <= NOTES_MAX:
-            self._report.notes.append(RestoreNote(outcome, path, reason))
+    def _destination(self, path: bytes) -> bytes:
+        """Return the absolute path in the volume for a path of the index."""
+        return os.path.join(b"/", self._request.to or b"", path.removeprefix(self._base).lstrip(b"/"))
 
     # --- the passes ---------------------------------------------------------------------------------------------------
 
     async def _restore_objects(self) -> None:
         """Create the directories, the first name of each file, and the other names. Then finish the directories."""
-        self._catalog.set_entry(Entry.of(b"", (await self._volume.lookup(self._call, ROOT_LOC)).iatt))
+        self._catalog.set_entry(Entry.of(self._base, await self._make_base()))
         await for_each(self._rows(), partial(self._attempt, self._make_directories))
         await for_each(self._rows(), partial(self._attempt, partial(self._restore_name, True)), CONCURRENCY)
         await for_each(self._rows(), partial(self._attempt, partial(self._restore_name, False)))
         async for entry in paced(self._catalog.entries_reversed()):
             if entry.is_dir:
-                row = self._catalog.row(entry.path)
+                is_destination = self._request.to is not None and entry.path == self._base
+                row = None if is_destination else self._catalog.row(entry.path)
                 await self._attempt(partial(self._finish_directory, entry), (entry.path, row))
 
     async def _attempt(self, step: Callable[[bytes, Any], Awaitable[None]], item: tuple[bytes, Row | None]) -> None:
@@ -148,15 +116,28 @@ class Restore:
         try:
             await step(*item)
         except Exists as error:
-            self._note(RestoreOutcome.EXISTS, b"/" + item[0], str(error))
+            self._note(RestoreOutcome.EXISTS, self._destination(item[0]), str(error))
         except OSError as error:
-            is_fatal = error.errno in (errno.ENOTCONN, errno.ENOSPC, errno.EROFS) or self._failures > FAILURES_MAX
-            if is_fatal or self._volume.state is not State.UP:
+            if self._is_fatal(error) or self._volume.state is not State.UP:
                 raise
-            self._note(RestoreOutcome.FAILED, b"/" + item[0], reason_of(error))
+            self._note(RestoreOutcome.FAILED, self._destination(item[0]), reason_of(error))
         self._progress(self._report)
 
     # --- directories --------------------------------------------------------------------------------------------------
+
+    async def _make_base(self) -> Iatt:
+        """Return the root or `to`. A new one is private, as the original parents may have been."""
+        volume, call, to = self._volume, self._call, self._request.to or b""
+        iatt = (await volume.lookup(call, ROOT_LOC)).iatt
+        for name in filter(None, to.split(b"/")):
+            found = await look_up(volume, call, iatt.gfid, name)
+            if found is None:
+                found = (await volume.mkdir(making(volume, call), Loc(parent=iatt.gfid, name=name), 0o700, 0)).iatt
+                await volume.fsyncdir(call, Fd(iatt.gfid, is_dir=True))
+            if not found.is_dir:
+                raise fail(errno.ENOTDIR, os.fsdecode(b"/" + to))
+            iatt = found
+        return iatt
 
     async def _make_directories(self, path: bytes, row: Row) -> None:
         """Create a directory, or the directories above any other object. One without a row stays private."""
@@ -171,8 +152,10 @@ class Restore:
             iatt = await look_up(self._volume, self._call, place.parent, place.name)
             if iatt is not None and not iatt.is_dir:
                 if not (self._request.overwrite and self._is_requested(each)):
-                    raise Exists(f"/{os.fsdecode(each)} is not a directory in the volume")
-                await self._volume.unlink(self._call, Loc(iatt.gfid, place.parent, place.name))
+                    raise Exists(f"{os.fsdecode(self._destination(each))} is not a directory in the volume")
+                await self._vacate(each, place, await self._occupant(each, its_row or row, place))
+                with suppress(FileNotFoundError):
+                    await self._volume.unlink(self._call, place)
                 iatt = None
             if iatt is None:
                 iatt = (await self._volume.mkdir(making(self._volume, self._call), place, UNFINISHED, 0)).iatt
@@ -205,15 +188,12 @@ class Restore:
         if (first == path) is not first_names:
             return
         volume, call, place = self._volume, self._call, Loc(parent=Gfid(parent.gfid), name=name_of(path))
-        iatt = await look_up(volume, call, place.parent, place.name)
-        if iatt is not None and await self._is_equal(iatt, row):
+        if iatt := (await self._occupant(path, row, place, is_final=not self._may_be_newer(row))).equal:
             if self._request.overwrite:
                 await self._set_attributes(path, iatt.gfid, row)
             self._catalog.set_entry(Entry.of(path, iatt))
             self._report.unchanged += 1
             return
-        if iatt is not None and (iatt.is_dir or (not self._request.overwrite and self._catalog.is_intact(row))):
-            raise Exists("the volume has a directory here" if iatt.is_dir else DIFFERENT)
         staged = Loc(parent=place.parent, name=RESTORING + hashlib.sha256(place.name).hexdigest()[:16].encode())
         with suppress(FileNotFoundError):  # left by an interrupted restore
             await volume.unlink(call, staged)
@@ -228,7 +208,7 @@ class Restore:
         """Create an object under a temporary name, and rename it when it is complete."""
         volume, call, new = self._volume, self._call, making(self._volume, self._call)
         is_verified = True
-        if original is not None and self._catalog.is_intact(row):
+        if original is not None and not await self._was_replaced(row):
             iatt = (await volume.link(call, Loc(Gfid(original.gfid)), staged)).iatt
         else:
             if stat.S_ISLNK(row.mode):
@@ -241,58 +221,66 @@ class Restore:
             if row.key:
                 await volume.fsync(call, Fd(iatt.gfid))
         place = Loc(parent=staged.parent, name=name_of(path))
-        if (there := await look_up(volume, call, place.parent, place.name)) is not None:
-            if not self._request.overwrite:
-                if not await self._is_equal(there, row):
-                    raise Exists(DIFFERENT)
-                await volume.unlink(call, staged)
-                self._report.unchanged += 1
-                return
-            place.gfid = there.gfid
+        occupant = await self._occupant(path, row, place)  # again, because a download takes time
+        if occupant.equal:
+            await volume.unlink(call, staged)
+            self._report.unchanged += 1
+            return
+        await self._vacate(path, place, occupant)
         await volume.rename(call, Loc(iatt.gfid, staged.parent, staged.name), place)
         self._report.restored += 1
         if is_verified:
             self._catalog.set_entry(Entry.of(path, iatt))
         else:
-            self._note(RestoreOutcome.UNVERIFIED, b"/" + path, "the index has no checksum for this version")
+            self._note(RestoreOutcome.UNVERIFIED, self._destination(path), NO_CHECKSUM)
 
     async def _download(self, row: Row, gfid: Gfid) -> Row:
-        """Write the contents of a file. Return `row`, or a new row if the object is newer than the index."""
-        store, fd, digest, size = self._store, Fd(gfid), hashlib.sha256(), 0
-        unsealer = None if store.key is None else Unsealer(store.key)
-        may_be_newer = unsealer is None and not self._catalog.is_intact(row)
+        """Write a file from the first sound object. Return `row`, or a new row if that is newer than the index."""
+        volume, call, fd, errors = self._volume, self._call, Fd(gfid), list[OSError]()
+        newer = [row.key] if self._may_be_newer(row) else []
+        for key in dict.fromkeys([*newer, *self._store.locations(row)]):
+            try:
+                found = await self._read(row, key, partial(write_sparse, volume, call, fd), key in newer)
+            except OSError as error:
+                if self._is_fatal(error):
+                    raise
+                errors.append(error)
+                await volume.ftruncate(call, fd, 0)
+            else:
+                await volume.ftruncate(call, fd, found.size)
+                return found
+        raise errors[0] if errors else OSError(errno.ENOENT, MISSING)
 
-        async def write(data: bytes) -> None:
-            nonlocal size
-            if size + len(data) > row.size and not may_be_newer:
-                raise OSError(errno.EBADMSG, DAMAGED)
-            digest.update(data)
-            for at in range(0, len(data), PIECE_BYTES):
-                piece = data[at : at + PIECE_BYTES]
-                if piece.count(0) < len(piece):  # zeros become a hole
-                    await write_in_full(self._volume, self._call, fd, piece, size + at)
-            size += len(data)
-            self._report.bytes += len(data)
-            self._progress(self._report)
+    # --- what the volume already has ----------------------------------------------------------------------------------
 
+    async def _occupant(self, path: bytes, row: Row, place: Loc, is_final: bool = True) -> Occupant:
+        """Examine a place, and raise `Exists` or an error if its object differs and must stay.
+
+        Unless `is_final`, a download may still replace the row by one that equals the object.
+        """
         try:
-            metadata = await store.target.get(
-                row.key, lambda piece: write(unsealer.update(piece) if unsealer else piece)
-            )
-            await write(unsealer.finish() if unsealer else b"")
+            iatt = await find_readable(self._volume, place)
+            if iatt is None or await self._is_equal(iatt, row):
+                return Occupant(equal=iatt)
         except OSError as error:
-            if error.errno in (errno.ENOENT, errno.EBADMSG):
-                reason = "it is missing on the target" if error.errno == errno.ENOENT else DAMAGED
-                raise OSError(error.errno, reason) from None
-            self._failures += 1
-            raise
-        self._failures = 0
-        await self._volume.ftruncate(self._call, fd, size)
-        if digest.hexdigest() == row.sha256:
-            return row
-        if not (may_be_newer and MARKER in metadata):
-            raise OSError(errno.EBADMSG, DAMAGED)
-        return described_by(metadata, row._replace(size=size, sha256=digest.hexdigest()))
+            if error.errno not in UNREADABLE or self._volume.state is not State.UP:
+                raise
+            reason = await self._unreadable.reason_to_replace(self._destination(path), error)
+            return Occupant(why_replaced=reason, in_conflict=isinstance(error, ReplicasDiffer))
+        if iatt.is_dir:
+            raise Exists("the volume has a directory here")
+        if row.gfid in self._sharded:
+            raise OSError(errno.EEXIST, "a first block does not replace a whole file")
+        if is_final and not self._request.overwrite:
+            raise Exists(DIFFERENT)
+        return Occupant(why_replaced=DIFFERENT)
+
+    async def _vacate(self, path: bytes, place: Loc, occupant: Occupant) -> None:
+        """Log that an object is about to be replaced, and save its versions if they are in conflict."""
+        if occupant.why_replaced:
+            log.info("restore replaces %r: %s", os.fsdecode(self._destination(path)), occupant.why_replaced)
+        if occupant.in_conflict:
+            await self._unreadable.save_versions(self._destination(path), place)
 
     async def _is_equal(self, iatt: Iatt, row: Row) -> bool:
         """Return whether an object of the volume has the type and the contents of a row."""
@@ -307,9 +295,15 @@ class Restore:
             digest.update(await read_in_full(self._volume, self._call, Fd(iatt.gfid), PIECE_BYTES, offset))
         return digest.hexdigest() == row.sha256
 
+    # --- attributes ---------------------------------------------------------------------------------------------------
+
     async def _set_attributes(self, path: bytes, gfid: Gfid, row: Row) -> None:
-        """The owner comes first, because a change of owner clears set-id bits and capabilities."""
+        """Set exactly the row's permissions, or else private ones.
+
+        The owner comes first, because a change of owner clears set-id bits and capabilities.
+        """
         volume, call, loc, mode, lost = self._volume, self._call, Loc(gfid), stat.S_IMODE(row.mode), list[str]()
+        is_symlink, xattrs = stat.S_ISLNK(row.mode), dict(row.xattrs)
 
         async def is_set(what: str, change: Callable[[], Awaitable[object]]) -> bool:
             try:
@@ -320,14 +314,30 @@ class Restore:
                 lost.append(what)
             return what not in lost
 
-        if not await is_set("its owner", lambda: volume.setattr(call, loc, NewAttributes(uid=row.uid, gid=row.gid))):
-            mode &= ~SET_ID
-        for name, value in row.xattrs:
-            await is_set(name, partial(volume.setxattr, call, loc, {name: bytes.fromhex(value)}))
-        rest = NewAttributes(None if stat.S_ISLNK(row.mode) else mode, atime_ns=row.mtime, mtime_ns=row.mtime)
-        await is_set("its mode and times", lambda: volume.setattr(call, loc, rest))
+        is_exact = await is_set("its owner", lambda: volume.setattr(call, loc, NewAttributes(uid=row.uid, gid=row.gid)))
+        for name in sorted(xattrs.keys() - {ACCESS_ACL, DEFAULT_ACL}):
+            await is_set(name, partial(volume.setxattr, call, loc, {name: bytes.fromhex(xattrs[name])}))
+        for name in () if is_symlink else (DEFAULT_ACL, ACCESS_ACL) if row.is_dir else (ACCESS_ACL,):
+            is_exact = is_exact and await is_set("its ACL", partial(self._set_acl, loc, name, xattrs.get(name)))
+        if not is_exact:
+            mode &= stat.S_IRWXU
+        rest = NewAttributes(None if is_symlink else mode, atime_ns=row.mtime, mtime_ns=row.mtime)
+        has_mode = await is_set("its mode and times", lambda: volume.setattr(call, loc, rest))
         if lost:
-            self._note(RestoreOutcome.PARTIAL, b"/" + path, f"restored without {', '.join(lost)}")
+            private = ", so it is private" if has_mode and not (is_exact or is_symlink) else ""
+            self._note(RestoreOutcome.PARTIAL, self._destination(path), f"restored without {', '.join(lost)}{private}")
+
+    async def _set_acl(self, loc: Loc, name: str, value: str | None) -> None:
+        """With None, remove the ACL that the object may have inherited from its directory."""
+        if value is not None:
+            await self._volume.setxattr(self._call, loc, {name: bytes.fromhex(value)})
+            return
+        try:
+            if (await self._volume.getxattr(self._call, loc, name)).values:
+                await self._volume.removexattr(self._call, loc, name)
+        except OSError as error:
+            if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
+                raise
 
 
 def _is_same(one: Row, other: Row) -> bool:

@@ -60,7 +60,7 @@ def register(commands: Any) -> None:
     which.add_argument(
         "--offsite",
         action="store_true",
-        help="show a mirror with an encrypted off-site copy: watch the lag, destroy both disks, and restore everything",
+        help="show a mirror with an encrypted off-site copy: restore it after losing both disks, and after ransomware",
     )
     which.add_argument(
         "--gluster",

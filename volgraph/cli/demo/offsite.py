@@ -1,23 +1,27 @@
-"""`volgraph demo --offsite`: a local mirror loses both disks, and is restored from its encrypted off-site copy.
+"""`volgraph demo --offsite`: an encrypted off-site copy undoes the loss of both disks, and then of all files.
 
 The demo runs the same commands as a user would. Each `ok` line is a real check; the exit status is 1 if any fails.
 """
 
 from __future__ import annotations
 
+import errno
 import json
 import os
+import shlex
 import shutil
 import sys
 import tempfile
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 import anyio
 
 from volgraph.translators.common.encryption import new_key_file
 
 from ..common import UsageError
+from ..restore import time_text
 from .mirror import Verdicts, say, step
 
 FILES = 40
@@ -62,6 +66,9 @@ class Demo:
         await self._send()
         await self._lose_both_disks()
         await self._restore()
+        before = time_text((await self._states())[-1]["time"])
+        await self._destroy_all_files()
+        await self._restore_earlier_state(before)
         return self._verdicts.conclude("`volgraph explain follow`")
 
     # --- the scenes ---------------------------------------------------------------------------------------------------
@@ -105,11 +112,27 @@ class Demo:
     async def _restore(self) -> None:
         step("Restore everything, with only the spec and the key")
         await self._volgraph("restore", "home.vol")
-        for name in ("a", "b"):
-            claim = f"{name} has every file, mode, time, symlink and empty directory"
-            self._compare(claim, _tree(self._workdir / "letters"), _tree(self._workdir / name / "letters"))
+        self._check_disks()
         await self._volgraph("heal", "home.vol", shown=False)
         await self._check_lag("the copy follows the new disks", in_sync=True)
+
+    async def _destroy_all_files(self) -> None:
+        step("Ransomware overwrites every file and then deletes everything; the copy follows")
+        (self._workdir / "junk/letters").mkdir(parents=True)
+        for number in range(FILES):
+            (self._workdir / f"junk/letters/letter-{number}.txt").write_bytes(os.urandom(100))
+        await self._volgraph("cp", "-r", "junk/letters", "home.vol:/")
+        await self._volgraph("heal", "home.vol", shown=False)
+        await self._check_state("the copy's present state has only junk", size=FILES * 100)
+        await self._volgraph("rm", "-r", "home.vol:/letters")
+        await self._volgraph("heal", "home.vol", shown=False)
+        await self._check_state("the copy's present state is empty", size=0)
+
+    async def _restore_earlier_state(self, time: str) -> None:
+        step("Restore the state from before; the target keeps seven days of history")
+        await self._volgraph("restore", "--list", "home.vol")
+        await self._volgraph("restore", "--as-of", time, "home.vol")
+        self._check_disks()
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 
@@ -119,7 +142,7 @@ class Demo:
 
     async def _volgraph(self, *words: str, shown: bool = True, fails: bool = False) -> None:
         """Run a volgraph command and show its output."""
-        say(f"   $ volgraph {' '.join(words)}")
+        say(f"   $ volgraph {shlex.join(words)}")
         status, output = await self._run(*words)
         lines = [line for line in output.splitlines() if line]
         for line in (lines if len(lines) <= LINES_SHOWN else [*lines[:3], "...", lines[-1]]) if shown else ():
@@ -131,6 +154,21 @@ class Demo:
         status, output = await self._run("status", "--format", "json", "home.vol")
         lag = {} if status else json.loads(output)["lag"]
         self._verdicts.check(claim, [] if lag and lag["in_sync"] is in_sync is (not lag["bytes"]) else [str(lag)])
+
+    async def _states(self) -> Any:
+        status, output = await self._run("restore", "--list", "--format", "json", "home.vol")
+        if status:
+            raise OSError(errno.EIO, output.strip())
+        return json.loads(output)
+
+    async def _check_state(self, claim: str, size: int) -> None:
+        state = (await self._states())[-1]
+        self._verdicts.check(claim, [] if (state["bytes"], state["pending"]) == (size, 0) else [str(state)])
+
+    def _check_disks(self) -> None:
+        for name in ("a", "b"):
+            claim = f"{name} has every file, mode, time, symlink and empty directory"
+            self._compare(claim, _tree(self._workdir / "letters"), _tree(self._workdir / name / "letters"))
 
     def _compare(self, claim: str, expected: dict[str, object], found: dict[str, object]) -> None:
         self._verdicts.check(

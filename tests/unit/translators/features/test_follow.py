@@ -769,7 +769,7 @@ async def test_a_damaged_segment_blocks_only_what_it_held(damage, encrypted, key
 
         async with site.open(new_disks()) as new:
             report = await new.admin.restore()
-            assert (report.missed, report.took_over) == (1, False)
+            assert (report.missed, report.took_over) == (1 + encrypted, False)
             assert sorted(contents_of(await tree_of(new))) == ["/a/f", *["/b/f"] * (not encrypted), "/c/f"]
 
         await heal(volume)
