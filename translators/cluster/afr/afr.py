@@ -422,7 +422,7 @@ class Afr(Assembly):
         serving = None if listing is None or certain else listing.first
         for entry in reply.entries:
             state = self.replicas.cached(entry.gfid or NULL_GFID)
-            if state is None or serving not in state.readable:
+            if state is None or serving not in state.readable or serving in state.stale_links:
                 entry.iatt, entry.xdata = None, None
             else:
                 entry.xdata = without_own(self.replicas.keys, entry.xdata)

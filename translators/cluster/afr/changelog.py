@@ -17,6 +17,10 @@ leave half of the blame. The replica is therefore first blamed on the moved obje
 `.volgraph-moved`. That counter is cleared once both directories carry their blame. If it survives a crash, it decides
 which replica is right for both directories.
 
+Link counts. A replica that misses a link, or the removal of one of several names, is blamed on the directory, and its
+copy of the file stays good. The entry counter of the file's `.volgraph-moved` key records that this copy has a stale
+link count. It only steers readers, so it cannot cause a split-brain. A heal clears it along with the move counters.
+
 Partial copies. While a heal writes a file, or a replica takes writes after missing earlier ones, its copy is neither
 the old version nor the new one and may be full of zeros. The copy flags itself under
 `trusted.afr.<afr>.volgraph-incomplete`, from before the first byte changes until all data is synced. Without the flag,
@@ -394,6 +398,10 @@ class Keys:
         increment an entry counter on their own.
         """
         return Update({self.moved[child]: packed(Kind.METADATA, amount) for child in failed})
+
+    def link_blame(self, failed: Collection[int]) -> Update:
+        """Return the update that records, on a file, that `failed` missed a change of its link count."""
+        return Update({self.moved[child]: packed(Kind.ENTRY, 1) for child in failed})
 
 
 @define

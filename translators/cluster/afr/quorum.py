@@ -375,7 +375,7 @@ def knowing(copies: Mapping[int, Copy], majority: int | None) -> frozenset[int]:
     `copies` holds the counters for missed renames. The result is empty if none are set or the replicas blame each
     other.
     """
-    if not any(copy.record.marked for copy in copies.values()):
+    if not any(copy.record.has_counters(Kind.METADATA) for copy in copies.values()):
         return frozenset()
     found = direction(copies, Kind.METADATA, majority)
     return frozenset() if found.split else found.sources

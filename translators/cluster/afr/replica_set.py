@@ -265,3 +265,10 @@ class ReplicaSet(AfrSettings):
         while above:
             yield (node := above.pop())
             above += node.parents
+
+    def read_child(self, good: Collection[int], gfid: Gfid) -> int:
+        """Choose the good copy that supplies a reply, preferably one with the current link count."""
+        state = self.replicas.inodes.known(gfid)
+        if state is not None and state.stale_links:
+            good = set(good) - state.stale_links or good
+        return self.choice.of(good, gfid)

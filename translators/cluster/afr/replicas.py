@@ -71,6 +71,8 @@ class InodeState:
     """The replicas that missed this client's removal or replacement of a name of the object."""
     missed_link: frozenset[int] = NO_REPLICAS
     """The replicas that missed a new hard link made by this client."""
+    stale_links: frozenset[int] = NO_REPLICAS
+    """The replicas that report an outdated link count, although their copies may be good."""
     split: bool = False
     """For a directory: whether each replica has missed entries that another one has."""
     in_doubt: frozenset[int] = NO_REPLICAS
@@ -92,6 +94,7 @@ class InodeState:
         self.readable, self.incomplete = inspection.readable, inspection.incomplete
         self.file_arbiters, self.witnesses = inspection.file_arbiters, inspection.witnesses
         self.split, self.in_doubt = inspection.split, inspection.in_doubt
+        self.stale_links = inspection.stale_links
         # A change in flight, perhaps by another client, may blame a replica as soon as it ends.
         self.generation = NO_EPOCH if inspection.changing else inspection.generation
         self.inspected_at = inspection.moment
@@ -103,7 +106,7 @@ class InodeState:
         if self.changed_at <= moment:
             self.generation, self.readable, self.split = generation, copies, False
             self.inspected_at, self.versions = moment, (version,)
-            self.file_arbiters = self.witnesses = self.incomplete = self.in_doubt = NO_REPLICAS
+            self.file_arbiters = self.witnesses = self.incomplete = self.in_doubt = self.stale_links = NO_REPLICAS
 
 
 @define
@@ -121,6 +124,8 @@ class Inspection:
     """Whether another client is changing the object or has left dirty flags."""
     file_arbiters: frozenset[int] = field(init=False)
     """The arbiters."""
+    stale_links: frozenset[int] = field(init=False, default=NO_REPLICAS)
+    """See `InodeState.stale_links`."""
 
     def __attrs_post_init__(self) -> None:
         self.file_arbiters = file_arbiters(self.copies)

@@ -83,6 +83,8 @@ def resolve_by_cached_state(afr: ReplicaSet, call: Call, query: PathQuery) -> Ia
 
 def alike(one: Iatt, other: Iatt) -> bool:
     st, other_st = one.st, other.st
+    if one.nlink != other.nlink and not one.is_dir:
+        return False
     if st.st_mode == other_st.st_mode and st.st_size == other_st.st_size:
         return one.gfid == other.gfid
     return _same_object(one, other) and (st.st_size == other_st.st_size or not one.is_file)

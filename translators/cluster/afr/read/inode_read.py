@@ -209,7 +209,7 @@ async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Tra
     if afr.strict_reads:
         return await _read_strictly(afr, call, target, ask)
     good = afr.replicas.known_readable(target.gfid) or await _inspect_for_read(afr, call, target)
-    first = afr.choice.of(good, target.gfid)
+    first = afr.read_child(good, target.gfid)
     under_way = afr.choice.under_way
     under_way[first] += 1
     try:
@@ -260,7 +260,7 @@ async def _read_strictly(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Cal
     """
 
     async def ask_one_of(copies: Set[int]) -> R:
-        chosen = afr.choice.of(copies, target.gfid)
+        chosen = afr.read_child(copies, target.gfid)
         return await _read_with_failover(afr, (chosen, *sorted(copies - {chosen})), ask, fail(errno.EIO, target.gfid))
 
     certain = await strict_copies_for(afr, call, target)

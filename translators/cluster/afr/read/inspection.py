@@ -17,8 +17,8 @@ from volgraph.graph.features import PathHint, lookup_path
 from volgraph.translators.common.cluster import Remembered, UnreachableFile
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE, XATTROP_KEY
 
-from ..changelog import NO_REPLICAS, Changelog, Keys
-from ..quorum import Copy, combined_error, conflict, file_arbiters
+from ..changelog import NO_REPLICAS, Changelog, Keys, Kind
+from ..quorum import Copy, combined_error, conflict, file_arbiters, unblamed
 from ..replica_set import ReplicaSet
 from ..replicas import Inspection
 
@@ -37,8 +37,8 @@ async def may_be_newer(afr: ReplicaSet, gfid: Gfid, damaged: Collection[int], ot
     quorum = afr.replicas.quorum
     if quorum.overlaps and quorum.met(others):
         return []
-    unblamed = [child for child in damaged if not any(any(copy.record.pending[child]) for copy in others.values())]
-    return [child for child in sorted(unblamed) if gfid in (await afr.healer.marked([XATTROP_KEY], [child]) or ())]
+    candidates = [child for child in damaged if not any(any(copy.record.pending[child]) for copy in others.values())]
+    return [child for child in sorted(candidates) if gfid in (await afr.healer.marked([XATTROP_KEY], [child]) or ())]
 
 
 async def reject_if_stale(
@@ -167,6 +167,14 @@ def placing_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[i
     return holding if holding or everyone_told else found
 
 
+async def stale_links(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy]) -> frozenset[int]:
+    """Return the replicas that missed a change of a file's link count. They are asked only if the counts differ."""
+    if len({copy.iatt.nlink for copy in copies.values() if not copy.iatt.is_dir}) < 2:
+        return NO_REPLICAS
+    witnesses = moved_copies(afr.replicas.keys, await lookup_move_counters(afr, afr.replicas.own_call(), gfid))
+    return frozenset(copies) - unblamed(witnesses, [Kind.ENTRY])
+
+
 async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool = False) -> frozenset[int]:
     """Return the children that an object may be read from.
 
@@ -227,6 +235,7 @@ async def inspect(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
         if len(copies) < len(outcomes):
             await reject_if_stale(afr, gfid, outcomes, copies)
         inspection = inspection_of(afr, gfid, generation, moment, copies)
+        inspection.stale_links = await stale_links(afr, gfid, copies)
         if afr.replicas.inodes[gfid].learn(inspection):
             break
     return inspection

@@ -58,6 +58,7 @@ from .inspection import (
     reject_if_data_offline,
     reject_if_stale,
     require_quorum,
+    stale_links,
 )
 
 # --- abandoned changes ------------------------------------------------------------------------------------------------
@@ -561,6 +562,7 @@ async def _reply(
         same_object = {child: copy for child, copy in copies.items() if copy.iatt.gfid == gfid}
     await reject_if_stale(afr, gfid, outcomes, same_object)
     inspection = inspection_of(afr, gfid, replies.generation, replies.moment, same_object)
+    inspection.stale_links = await stale_links(afr, gfid, same_object)
     afr.replicas.inodes[gfid].learn(inspection)
     if loc.named and not settled and _may_be_edited(afr, gfid, inspection) and await afr.healer.examine(gfid):
         return await lookup(afr, call, loc, settled=True)  # the edit is journaled now
@@ -647,7 +649,7 @@ async def _quorum_reply(
     known = certain.keys() & inspection.copies.keys()
     if not known:
         return None
-    child = afr.choice.of(known, gfid)
+    child = afr.read_child(known, gfid)
     return attrs.evolve(_answer(afr, outcomes, {child}, gfid), iatt=certain[child])
 
 
@@ -706,7 +708,7 @@ def _absent(afr: ReplicaSet, outcomes: Mapping[int, Outcome[LookedUp]], voters: 
 
 def _answer(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]], good: Collection[int], gfid: Gfid) -> LookedUp:
     """Return the read replica's reply, without this afr's own keys."""
-    reply = outcomes[afr.choice.of(good, gfid)].reply
+    reply = outcomes[afr.read_child(good, gfid)].reply
     xdata = afr.unclean.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
     return LookedUp(reply.iatt, reply.postparent, without_own(afr.replicas.keys, xdata))
 

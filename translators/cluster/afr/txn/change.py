@@ -81,7 +81,7 @@ class Change(Generic[R]):
                 about = any_reply.iatt.gfid
             replicas = self.transaction.afr.replicas
             eligible = self.done_on - replicas.file_arbiters(about) or self.done_on  # arbiters do not know the size
-            self._reply = self._outcomes[self.transaction.afr.choice.of(eligible, about)].reply
+            self._reply = self._outcomes[self.transaction.afr.read_child(eligible, about)].reply
         return self._reply
 
     def reply_from(self, copies: frozenset[int]) -> None:
@@ -316,7 +316,7 @@ def plain_reply(transaction: Transaction, call: Call, generation: int, replies: 
             return None
     if type(first) is not Made:  # a replica that missed a write would report stale attributes after a rename
         is_good = replicas.known_readable(gfid) == everywhere
-        return without_pre_images(call, replies[afr.choice.of(everywhere, gfid)]) if is_good else None
+        return without_pre_images(call, replies[afr.read_child(everywhere, gfid)]) if is_good else None
     if gfid != call.asked("gfid-req") or replicas.keys.arbiters or replicas.keys.requested_arbiters(call.xdata):
         return None
     state = replicas.inodes[gfid]

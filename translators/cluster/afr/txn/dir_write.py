@@ -32,8 +32,10 @@ from volgraph.graph import (
     Outcome,
     Removed,
     Renamed,
+    State,
     Translator,
     fail,
+    features_of,
     is_outcome_unknown,
     outcome_unknown,
 )
@@ -187,6 +189,27 @@ class NameChange(Change[R]):
         if self.makes_object and not MAY_BE_DECLINED.isdisjoint(self.call.xdata or ()):
             yield from self._undo_if_declined(outcomes)
         yield from super()._judge(outcomes)
+        if self.missed_by and not self.makes_object and not self.removed:
+            yield from self._mark_link_count()
+
+    def _mark_link_count(self) -> Phases[None]:
+        """Record the replicas that missed the operation on the file that gained a name, or lost one of several.
+
+        A failure is ignored, as only the link count depends on the record. GlusterFS's healer would never clear it.
+        """
+        transaction, afr = self.transaction, self.transaction.afr
+        if isinstance(reply := self.any_reply, Made):
+            file = Loc(reply.iatt.gfid)
+        else:
+            file = Loc(self._pre_images_from(self.done_on).get(GONE, {}).get("", NOTHING).gfid)
+        uses_glusterfs = any(node.state is State.UP and not features_of(node).native_server for node in afr.servers)
+        if file.gfid == NULL_GFID or uses_glusterfs:
+            return
+        stats = yield transaction.phase("look", transaction.live, partial(transaction.ask_for_attributes, target=file))
+        if named := [child for child, each in stats.items() if each.value is not None and each.value.iatt.nlink]:
+            yield transaction.update_phase("post-op", named, file, afr.replicas.keys.link_blame(self.missed_by))
+            afr.replicas.inodes[file.gfid].stale_links |= self.blame
+            afr.replicas.expire(file.gfid)
 
     def _undo_if_declined(self, outcomes: Outcomes) -> Phases[None]:
         """Undo a creation on all replicas if any of them declined a shortcut.

@@ -57,6 +57,9 @@ def stands(here: Collection[int], wherever: dict[int, Copy], voters: Collection[
 
 def test_nobody_knows_a_place_where_nothing_is_said_of_moves_or_two_contradict_each_other() -> None:
     assert knowing(copies({0, 1}), None) == frozenset()
+    missed_link = copies({0, 1})
+    missed_link[0].record.pending[1] = (0, 0, 1)
+    assert knowing(missed_link, None) == frozenset()
     assert knowing(copies({0, 1}, {0: {1}, 1: {0}}), None) == frozenset()
     assert knowing(copies({0, 1}, {1: {0}}), None) == {1}
     assert knowing(copies({0, 1, 2}, {1: {0}, 2: {0}}), 2) == {1, 2}
