@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from volgraph.translators import Posix
+from volgraph.graph import Translator, fail
+from volgraph.translators import Cipher, Posix
 
 pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")]
 
@@ -364,3 +365,36 @@ def test_a_mount_inside_a_pool_disk_is_skipped() -> None:
         status, output = command("drain", spec, "a")
         assert (status, Path("b/f").exists()) == (1, True), output
         assert "it is a mount point" in output
+
+
+# --- an encrypted sparse file on a full disk --------------------------------------------------------------------------
+
+
+class NoFallocate(Translator):
+    async def fallocate(self, *args):
+        raise fail(errno.EOPNOTSUPP)
+
+
+@pytest.mark.parametrize("layer", [Translator, NoFallocate])
+@pytest.mark.parametrize("kind", ["ext4", "xfs"])
+def test_full_disk_leaves_every_encrypted_block_readable(kind: str, layer: type[Translator], tmp_path: Path) -> None:
+    Path("key").touch(0o600)
+    Path("key").write_text("5a" * 32)
+    brick, data = Posix("a", directory=tmp_path / "a"), os.urandom(100_000)
+    top = Cipher("cipher", [layer("layer", [brick])], key_file=tmp_path / "key")
+    with file_system("a", kind), volgraph.open_sync(top) as vol, vol.open("/image", "w+b") as file:
+        file.truncate(200 * len(data))
+        with open("a/filler", "wb") as filler:
+            os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage("a").free - (8 << 20))
+        with pytest.raises(OSError, match="No space"):
+            for written in range(200):
+                file.pwrite(data, written * len(data))
+        assert written
+        assert vol.read_bytes("/image").startswith(data * written)
+        file.pwrite(data[::-1], 0)  # needs no space
+        for offset in range(190 * len(data), 170 * len(data), -30_001):  # until no page is left
+            with suppress(OSError):
+                file.pwrite(b"x", offset)
+        with suppress(OSError):
+            file.truncate(195 * len(data) + 7)
+        assert vol.read_bytes("/image").startswith(data[::-1] + data * (written - 1))

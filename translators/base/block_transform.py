@@ -65,6 +65,8 @@ CHECKSUM_MAX = 16 << 20
 """The longest range of an rchecksum, as on a brick."""
 KEEP_SIZE = 1
 """The flag of fallocate that leaves the size unchanged."""
+CANNOT_ALLOCATE = (errno.EOPNOTSUPP, errno.ENOSYS, errno.ENOSPC, errno.EDQUOT)
+"""Errors of fallocate after which a write may still succeed: a full XFS refuses even a range that is allocated."""
 
 
 @attrs.define(eq=False)
@@ -578,6 +580,7 @@ class _StoredFile:
         kept = await self._read_block(last) if index > last else bytes(plain[old_end])
         if size:
             await self._load_header()
+        await self._allocate_holes(index, min(_blocks_in(end, block), last))
         try:
             if index > last:  # the last block becomes a whole one, and a hole follows it
                 await self._store(last, kept.ljust(block, b"\0"), flags, is_end=False)
@@ -588,6 +591,25 @@ class _StoredFile:
                     await self._cut(size, kept)
             raise
         self.size = max(size, end)
+
+    async def _allocate_holes(self, first: int, stop: int) -> None:
+        """Allocate whole blocks before they are overwritten. In a hole, a full disk would store only part of one."""
+        if all(any(self._blocks.get(index, b"")) for index in range(first, stop)):
+            return
+        call, start, length = self._call.with_xdata(None), self._place(first), (stop - first) * self._step
+        try:
+            await self._child.fallocate(call, self._fd, KEEP_SIZE, start, length)
+        except OSError as error:
+            if error.errno not in CANNOT_ALLOCATE:
+                raise
+            try:
+                stored = await read_in_full(self._child, self._reader, self._fd, length, start)
+            except OSError as unreadable:
+                if unreadable.errno not in (errno.EBADMSG, errno.EIO):  # damaged blocks may be overwritten
+                    raise
+            else:
+                if self._hole in bytes(stored):  # rewriting them allocates the space, and is harmless if it stops short
+                    await write_in_full(self._child, call, self._fd, stored, start)
 
     async def _store(self, index: int, plain: Buffer, flags: int, *, is_end: bool) -> None:
         """Encode blocks and write them in one call, with the header if the file is empty."""
@@ -619,7 +641,10 @@ class _StoredFile:
             await self.write(b"", size)
             return
         index, rest = divmod(size, self._block)
-        await self._cut(size, (await self._read_block(index))[:rest] if rest else b"")
+        kept = (await self._read_block(index))[:rest] if rest else b""
+        if size and index < self.size // self._block:
+            await self._allocate_holes(index, index + 1)
+        await self._cut(size, kept)
 
     async def _cut(self, size: int, last_block: bytes) -> None:
         """Truncate the file, and write its new last block. That block is unreadable between the two calls."""
