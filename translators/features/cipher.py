@@ -7,6 +7,7 @@ identifies the key that a child was encrypted with, and keeps the node offline u
 from __future__ import annotations
 
 import errno
+import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -42,12 +43,15 @@ from volgraph.graph import (
     fail,
     option,
 )
-from volgraph.graph.admin import Diagnosable
+from volgraph.graph.admin import Diagnosable, Healable
+from volgraph.graph.healing import HealItem, HealReport, HealRequest, NamedPath
 from volgraph.graph.options import Converted, path
 from volgraph.graph.status import Code, Impact, Problem, Remedy, refusal
 from volgraph.translators.base import BlockTransform, Files
 from volgraph.translators.common import encryption
 from volgraph.translators.common.encryption import FileKey, Key, Secret
+
+log = logging.getLogger("volgraph")
 
 R = TypeVar("R")
 Fop = Callable[..., Awaitable[Any]]
@@ -73,7 +77,7 @@ FILE_KEYS_MAX = 1024
 
 
 @attrs.define(eq=False)
-class Cipher(BlockTransform, Diagnosable, Placed):
+class Cipher(BlockTransform, Diagnosable, Healable, Placed):
     """Encrypt and authenticate file contents with AES-256-GCM. Names, sizes and attributes are not encrypted.
 
         volume encrypted
@@ -99,6 +103,7 @@ class Cipher(BlockTransform, Diagnosable, Placed):
     overhead: ClassVar[int] = encryption.OVERHEAD_BYTES
     header_size: ClassVar[int] = encryption.HEADER_BYTES
     authenticated: ClassVar[bool] = True
+    is_mirror: ClassVar[bool] = False
 
     _store: _KeyStore = attrs.field(init=False, repr=False)
     _file_key: Callable[[bytes], FileKey] = attrs.field(init=False, repr=False)
@@ -236,6 +241,20 @@ class Cipher(BlockTransform, Diagnosable, Placed):
         given = self.key_file or self.passphrase_file
         return Remedy(f"{given} does not open {self.child.name}: name the right file in the spec, and restart")
 
+    # --- healing the key record, which a mirror above cannot see ------------------------------------------------------
+
+    async def pending(self) -> HealReport:
+        return HealReport()
+
+    async def heal(self, request: HealRequest) -> HealReport:
+        item = HealItem(ROOT_GFID, reason=f"{self.name} has rewritten its key record", path=NamedPath(b"/"))
+        try:
+            is_repaired = request.scope is None and await self.tasks.start(self._store.repair())
+        except OSError as error:
+            item.reason = f"{self.name} cannot check its key record: {error.strerror}"
+            return HealReport(failed=[item])
+        return HealReport([item] if is_repaired else [])
+
     # --- guarding the fops, and hiding the key record -----------------------------------------------------------------
 
     def wrap_fops(self, fops: Mapping[str, Fop]) -> Mapping[str, Fop]:
@@ -348,6 +367,15 @@ class _KeyStore:
             with suppress(OSError):
                 await lock(LockCommand.SET, Flock(LockType.UNLOCK))
 
+    async def repair(self) -> bool:
+        """Restore one copy of the record from the other, as after a pool has lost a disk. Return whether it did."""
+        copies = await self._read_copies()
+        if all(copies) or not any(copies):
+            return False
+        self.is_saved = False
+        await self.save()
+        return all(await self._read_copies())
+
     async def _save(self, file: bytes, xattr: bytes) -> None:
         offline = [node.name for node in children_first(self.node.child) if node.state is not State.UP]
         if self.key is None:
@@ -381,7 +409,14 @@ class _KeyStore:
         """Write the copies that are missing, durably."""
         files = self._files()
         if not file:
-            await files.write_bytes(RECORD_PATH, record)
+            try:
+                await files.write_bytes(RECORD_PATH, record)
+            except OSError as error:
+                if error.errno != errno.EIO or xattr != record:
+                    raise
+                log.info("%s: replacing %s, which is lost, from its xattr", self.node.name, RECORD_PATH)
+                await files.unlink(RECORD_PATH)
+                await files.write_bytes(RECORD_PATH, record)
             await files.fsync(RECORD_PATH)
         if not xattr:
             with suppress(OSError):  # the child may lack xattrs

@@ -234,7 +234,8 @@ async def _require_copy(args: argparse.Namespace, source: VolumePath | str, targ
 def _readers_above(graph: Graph, copy: str) -> list[str]:
     """Return the nodes above a replica that may transform the data read, such as a cipher."""
     above = [node for node in graph.nodes if any(each.name == copy for each in children_first(node)[:-1])]
-    clusters = find_all(above, Healable)  # they only choose the child to read from
+    # Clusters only choose the child to read from.
+    clusters = [node for node in find_all(above, Healable) if node.children_allowed != (1, 1)]
     return [node.name for node in above if node not in clusters and type(node).readv is not Translator.readv]
 
 
