@@ -312,6 +312,11 @@ class Finding:
     note: str = ""
     remedies: tuple[Remedy, ...] = ()
 
+    @property
+    def needs_attention(self) -> bool:
+        """Whether the operator has to act on it."""
+        return self.kind not in ("adopted", "discarded", "empty", "few", "older", "skipped")
+
 
 class Checkable(ABC):
     """A node with its own namespace, which decides what entries exist and can disagree with the children."""
@@ -492,6 +497,11 @@ class Remote(ABC):
     @property
     def server_heals(self) -> bool | None:
         """Whether the server has anything to heal on a request by `HEAL_KEY`. None if it is too old to be asked."""
+        return False
+
+    @property
+    def server_heals_only_mirrors(self) -> bool:
+        """Whether the server is too old to check pools on request, or to heal a volume that has no mirror."""
         return False
 
     @property

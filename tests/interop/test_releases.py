@@ -722,6 +722,28 @@ def test_a_server_that_was_offline_is_healed_in_a_mixed_mirror(release, old, tmp
     assert ("first release" in (tmp_path / "b.log").read_text()) == (client.version == FIRST)
 
 
+@pytest.mark.parametrize(("version", "old"), [(SECOND, "server"), (THIRD, "server"), (THIRD, "client")])
+def test_heal_through_a_client_covers_a_served_pool_or_reports_the_omission(release, old, tmp_path):
+    server, client = (release, CURRENT) if old == "server" else (CURRENT, release)
+    text = ""
+    for name in ["a", "names"] + ["copy"] * (release.version == THIRD):
+        (tmp_path / name).mkdir()
+        text += f"volume {name}\n type storage/posix\n option directory {tmp_path / name}\nend-volume\n"
+    text, top = text + unify("pool", "names", "a"), "pool"
+    if release.version == THIRD:
+        text, top = text + volume("offsite", "features/follow", {"target": "copy"}, "pool"), "offsite"
+    listening = {"bind-address": "127.0.0.1", "listen-port": 0, f"auth.addr.{top}.allow": "127.0.0.1"}
+    text += volume("server", "protocol/server", listening, top)
+    with our_server(tmp_path, checkout=server.directory, text=text) as served:
+        address = {"remote-host": "127.0.0.1", "remote-port": served.port, "remote-subvolume": top}
+        spec = tmp_path / "client.vol"
+        spec.write_text(volume("far", "protocol/client", address))
+        client.command("mkdir", f"{spec}:/d")
+        (tmp_path / "a/orphan").touch()
+        output = client.command("heal", spec, status=1)
+    assert all(word in output for word in (["pool", top] if old == "server" else ["/orphan"]))
+
+
 @pytest.mark.parametrize("name", ["b", "c"], ids=["replaced", "added"])
 def test_accepting_a_server_warns_about_servers_of_the_first_release(releases, name, tmp_path, run, caplog):
     with our_server(tmp_path, "a", checkout=releases(FIRST).directory) as a, our_server(tmp_path, "b") as b:

@@ -11,16 +11,18 @@ from weakref import WeakKeyDictionary
 
 import anyio
 
-from volgraph.graph import Call, Graph, ReplyFuture, Translator, Xattrs, fail
+from volgraph.graph import ROOT_GFID, Call, Graph, ReplyFuture, Translator, Xattrs, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.admin import Finding
 from volgraph.graph.graph import Branch
-from volgraph.graph.healing import HealReport
+from volgraph.graph.healing import HealItem, HealReport, NamedPath
 from volgraph.graph.status import one_line
 from volgraph.graph.status.diagnosis import needs_decision
 from volgraph.graph.status.probe import status_of
 from volgraph.graph.xdata import HEAL_KEY
 
 from ..vfs.attr_ops import VolumeAttributes
+from . import pools
 from .encoding import report_as_json
 from .heal import heal
 from .subtrees import PAGE_BYTES, Request, about_volume, unavailable
@@ -93,7 +95,19 @@ async def _heal_served(top: Translator, request: Request) -> HealReport:
     assert isinstance(whole, Graph)
     graph = whole.subgraph(top)
     report = await heal(VolumeAttributes(graph), request.path, request.verify, rate=request.rate or math.inf, passes=1)
+    for finding in await pools.check(graph, request.path):
+        if finding.needs_attention:
+            report.pending.append(_as_item(finding, "; run volgraph heal on that server for the next steps"))
+        elif finding.kind in ("adopted", "older"):  # no later check reports these again
+            report.healed.append(_as_item(finding))
     report.pending += list(unavailable(status_of(top, {}, {}))) or [
         about_volume(one_line(each.message, each.remedies)) for each in await needs_decision(graph.nodes)
     ]
     return report
+
+
+def _as_item(finding: Finding, advice: str = "") -> HealItem:
+    """Describe a pool's finding as a heal item, which clients of every release can read."""
+    where = f" on {', '.join(finding.children)}" if finding.children else ""
+    note = f" ({finding.note})" if finding.note else ""
+    return HealItem(ROOT_GFID, reason=f"{finding.kind}{where}{note}{advice}", path=NamedPath(finding.path))

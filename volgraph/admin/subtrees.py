@@ -1,8 +1,8 @@
-"""Healing the mirrors behind servers: the request, and its client. `heal_server` is the other side.
+"""Healing the volumes behind servers: the request, and its client. `heal_server` is the other side.
 
 A request asks a server for one *pass* over its volume. The server first passes the request on to its own servers, then
-heals its own mirrors, and reports what was healed and what is left. Only the client that started the heal repeats the
-pass, so the number of heals of a mirror does not grow with its depth.
+heals its own mirrors, updates its off-site copies, checks its pools, and reports what was healed and what is left. Only
+the client that started the heal repeats the pass, so the number of heals of a mirror does not grow with its depth.
 
 The request is a `getxattr` of `HEAL_KEY` on the root, with a `Request` in its xdata. A heal can take hours, so the
 server runs it as a job and replies EAGAIN after two seconds. The client repeats the request until the job is done,
@@ -25,9 +25,9 @@ import attrs
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, State, Translator, fail
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import Remote, find_all
-from volgraph.graph.healing import HealItem, HealReport, NamedPath
+from volgraph.graph.healing import HealCode, HealItem, HealReport, NamedPath
 from volgraph.graph.status.probe import status_behind
-from volgraph.graph.status.tree import Fields, NodeStatus, with_served
+from volgraph.graph.status.tree import Fields, NodeStatus, nodes_of, with_served
 from volgraph.graph.xdata import HEAL_KEY
 
 from .encoding import report_from_json
@@ -91,13 +91,14 @@ class Subtrees:
         request = Request("", self.path, verify, None if self.rate == math.inf else self.rate)
 
         async def heal_behind(client: Translator, remote: Remote) -> None:
-            reports[client] = _attributed(
-                await _heal_behind(client, remote, request), f"behind {client.name} at {remote.server}"
-            )
+            report = await _heal_behind(client, remote, request)
+            if remote.server_heals_only_mirrors:
+                report.pending += await _left_out(client, remote, request)
+            reports[client] = _attributed(report, f"behind {client.name} at {remote.server}")
 
         async with anyio.create_task_group() as tasks:
             for client, remote in remotes.items():
-                if remote.server_heals is not False:
+                if remote.server_heals is not False or remote.server_heals_only_mirrors:
                     tasks.start_soon(heal_behind, client, remote)
         self._latest |= reports
         for report in reports.values():
@@ -119,6 +120,8 @@ class Subtrees:
 
 
 async def _heal_behind(client: Translator, remote: Remote, request: Request) -> HealReport:
+    if remote.server_heals is False:
+        return HealReport()
     if remote.server_heals is None:
         served = await status_behind(client)
         if served is not None and served.children and request.verify:
@@ -128,6 +131,21 @@ async def _heal_behind(client: Translator, remote: Remote, request: Request) -> 
         return await _fetch_report(client, attrs.evolve(request, job=client.seams.new_gfid().text))
     except OSError as error:
         return HealReport(failed=[about_volume(f"not healed: {error.strerror}")])
+
+
+async def _left_out(client: Translator, remote: Remote, request: Request) -> list[HealItem]:
+    """Return an item for each pool and off-site copy that the heal of an older server does not cover."""
+    served = await status_behind(client)
+    if served is None:
+        return []
+    healed = nodes_of(served) if remote.server_heals else ()
+    updated = {id(node) for node in healed}
+    facts = [f"the disks of {node.name} were not checked" for node in with_served(served) if node.is_pool]
+    for node in with_served(served) if not request.path.strip("/") else ():
+        if node.lag is not None and id(node) not in updated:
+            facts.append(f"the off-site copy of {node.name} was not updated")
+    advice = "this server is too old to do that on request; run volgraph heal there"
+    return [attrs.evolve(about_volume(f"{fact}: {advice}"), code=HealCode.UNSUPPORTED) for fact in facts]
 
 
 async def _fetch_report(client: Translator, request: Request) -> HealReport:

@@ -440,7 +440,7 @@ def _lost_remedies(count: int, path: str, tree: NodeStatus | None) -> Iterator[R
 
 def is_left(found: Sequence[Finding]) -> bool:
     """Return whether any finding needs the operator's attention."""
-    return any(each.kind not in ("adopted", "discarded", "empty", "few", "older", "skipped") for each in found)
+    return any(each.needs_attention for each in found)
 
 
 def found_as_json(found: Sequence[Finding], spec: SpecWords) -> list[dict[str, Any]]:

@@ -39,13 +39,18 @@ def brick_spec(directory: Path, port: int = 0, spec_for_clients: Path | None = N
 
 @contextmanager
 def our_server(
-    folder: Path, name: str = "ours", port: int = 0, spec_for_clients: Path | None = None, checkout: Path | None = None
+    folder: Path,
+    name: str = "ours",
+    port: int = 0,
+    spec_for_clients: Path | None = None,
+    checkout: Path | None = None,
+    text: str = "",
 ) -> Iterator[OurServer]:
-    """A running server over a directory of that name. `checkout`: of another release, which is to run."""
+    """Serve a directory of that name, or the spec `text`. `checkout` is the source tree of another release to run."""
     directory = folder / name
     directory.mkdir(exist_ok=True)
     spec = folder / f"{name}.vol"
-    spec.write_text(brick_spec(directory, port, spec_for_clients))
+    spec.write_text(text or brick_spec(directory, port, spec_for_clients))
     with (folder / f"{name}.log").open("ab") as log:
         process = subprocess.Popen(
             [sys.executable, "-m", "volgraph", "serve", spec],

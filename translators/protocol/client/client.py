@@ -755,6 +755,10 @@ class Client(Translator, Remote, Outlined, Diagnosable, LockKeeper):
     def server_heals(self) -> bool | None:
         return self._ready is not None and self._ready.limits.known and self._ready.limits.heals
 
+    @property
+    def server_heals_only_mirrors(self) -> bool:
+        return self._ready is not None and self._ready.limits.known and not self._ready.limits.heals_all
+
     def _resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:
         if cached or self._ready is None or not self._ready.limits.glances:
             return unresolved(queries)

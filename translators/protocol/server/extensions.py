@@ -35,6 +35,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.admin import Checkable, Following, Healable, find_all
 from volgraph.graph.features import NO_OBJECT, PathQuery, Resolved, features_of, lookup_path, resolve
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.helpers import subscribe_changes, times_below, unsubscribe_changes
@@ -299,8 +300,10 @@ def serve_virtual_xattr(volume: Translator, call: Call, args: Sequence[Any]) -> 
 
 
 def heals_on_request(volume: Translator) -> bool:
-    """True if the volume contains a mirror, or a client that may lead to one."""
-    return any(is_exclusive(node) or node.remote for node in children_first(volume))
+    """True if the volume contains a node that a heal acts on, or a client that may lead to one."""
+    nodes = children_first(volume)
+    has_work = any(find_all(nodes, protocol) for protocol in (Healable, Checkable, Following))
+    return has_work or any(is_exclusive(node) or node.remote for node in nodes)
 
 
 async def _heal(volume: Translator, call: Call) -> Xattrs:

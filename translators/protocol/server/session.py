@@ -314,6 +314,7 @@ class Session:
             refuses_others=features.checked_rename,
             free_paths=self.serving.supports_resolve,
             heals=heals_on_request(volume),
+            heals_all=True,
             outline=outline_of(volume),
         )
         answer = {

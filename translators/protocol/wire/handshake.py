@@ -69,6 +69,7 @@ CHAIN_KEY, WAYS_KEY, BRIEF_KEY = "volgraph-chain", "volgraph-ways", "volgraph-br
 CONTENTS_KEY, GLANCES_KEY = "volgraph-contents", "volgraph-glances"
 FLUSH_KEY, REFUSES_KEY = "volgraph-flush-only-unlocks", "volgraph-refuses-others"
 FREE_KEY, HEALS_KEY = "volgraph-free-paths", "volgraph-heals"
+HEALS_ALL_KEY = "volgraph-heals-all"
 OUTLINE_KEY = "volgraph-outline"
 OUTLINE_BYTES_MAX = HANDSHAKE_BYTES_MAX // 2
 """A larger outline is not sent. `status` still checks the placement of such a tree."""
@@ -225,7 +226,9 @@ class Limits:
     first_release: bool = False
     """The server runs volgraph's first release, which sends no limits and, unlike GlusterFS, no `transport-ptr`."""
     heals: bool | None = None
-    """Whether the volume has mirrors or servers below it that the server heals on request. None if not advertised."""
+    """Whether the volume has anything that the server heals on request. None if not advertised."""
+    heals_all: bool = field(default=False, kw_only=True)
+    """Such a heal covers pools and off-site copies too."""
     outline: Outline | None = field(default=None, kw_only=True)
     """The volume's placement declarations. They are sent only if the client's nodes could violate them."""
 
@@ -247,6 +250,7 @@ class Limits:
             REFUSES_KEY: int(self.refuses_others),
             FREE_KEY: int(self.free_paths),
             **({} if self.heals is None else {HEALS_KEY: int(self.heals)}),
+            HEALS_ALL_KEY: int(self.heals_all),
             **_outline_options(self.outline),
         }
 
@@ -257,7 +261,7 @@ class Limits:
         knows = (codecs.old_text(answered, key) == "1" for key in extensions)
         is_ours = "transport-ptr" not in answered and _is_uuid(codecs.old_text(answered, "process-uuid") or "")
         heals = {"0": False, "1": True}.get(codecs.old_text(answered, HEALS_KEY) or "")
-        limits = cls(record_bytes, open_fds, *knows)
+        limits = cls(record_bytes, open_fds, *knows, heals_all=codecs.old_text(answered, HEALS_ALL_KEY) == "1")
         first_release = is_ours and record_bytes == NO_LIMIT
         return attrs.evolve(limits, first_release=first_release, heals=heals, outline=_outline_from_options(answered))
 
