@@ -95,7 +95,7 @@ class HealCode(StrEnum):
     BLOCKED = "blocked"
     """Another directory must be healed first, because an entry has to move there."""
     UNSUPPORTED = "unsupported"
-    """The item stands for a whole cluster, which does not implement `Healable`."""
+    """The item stands for a whole node, which does not implement `Healable` or whose server is too old."""
 
 
 @define
@@ -261,6 +261,7 @@ class Backlog:
     - `lacks`: by replica name, how many bytes of file data it lacks.
     - `removes`: by replica name, how many entries a heal will remove, as far as that is cheap to find.
     - `damaged`: by replica name, the paths that its file system cannot read.
+    - `failure`: why nothing could be counted, or "".
     """
 
     pending: int = 0
@@ -270,6 +271,7 @@ class Backlog:
     lacks: Mapping[str, int] = field(factory=dict)
     removes: Mapping[str, int] = field(factory=dict)
     damaged: Mapping[str, Sequence[str]] = field(factory=dict)
+    failure: str = ""
 
     @classmethod
     def of(cls, report: HealReport) -> Backlog:

@@ -18,11 +18,13 @@ These are volgraph's own, without the prefix `volgraph.`. A GlusterFS brick know
     holder                 statfs                     child's name    copy              unify
     itself                 fsyncdir                   any             clusters, shard   posix
     last-equal             get/setxattr, setattr      baseline        afr               brick
+    lost                   getxattr, unlink           empty, gfid     afr               unify
     marks-first            fsync                      any             afr               posix
     missed                 xattrop, get/removexattr   journal page    afr               brick
     missed-name            getxattr of the root       entry name      afr               brick
     missed-partial         getxattr of the root       any             (reply only)      distribute
     nameless               link, get/removexattr      any, page       unify             posix
+    remembered             getxattr of a file         size, mtime     afr               unify
     settle                 lookup                     bit set         afr               afr below it
     status                 getxattr of the root       JSON            status            server
     stood                  unlink, rmdir, rename      pre-images      afr               brick
@@ -157,6 +159,15 @@ NAMELESS_KEY = "volgraph.nameless"
 
 Also a virtual xattr of the root that lists and removes such files; see `translators.common.nameless`.
 """
+
+LOST_KEY = "volgraph.lost"
+"""An empty virtual xattr of a file that no disk of a unify has, and of the root while there may be such files.
+
+In the xdata of an `unlink`, with a gfid: fail with EBUSY unless the entry is that file, and the file is lost.
+"""
+
+REMEMBERED_KEY = "volgraph.remembered"
+"""A virtual xattr of an offline or lost file of a unify; see `translators.common.cluster.Remembered`."""
 
 HOLDER_KEY = "volgraph.holder"
 """In the xdata of a `statfs` of a file: a unify reports the space of the child that holds it, and that child's name."""

@@ -15,7 +15,7 @@ import anyio
 import attrs
 
 from .._attrs import frozen
-from ..admin import Checkable, Diagnosable, Following, Healable, Rebalancing, Remote, find_all, members_of
+from ..admin import Checkable, Diagnosable, Following, Healable, Rebalancing, Remote, members_of, mirrors_in
 from ..features import features_of
 from ..graph import children_first, own_nodes
 from ..healing import Backlog, HealHistory
@@ -51,11 +51,15 @@ async def query(top: Translator) -> NodeStatus:
 
 
 async def backlogs(nodes: Iterable[Translator]) -> dict[str, Backlog]:
-    """Count the pending heals of each node that is up and can be healed, by name. Large counts may be estimates."""
-    healers = find_all(nodes, Healable).items()
-    return {
-        node.name: await healer.backlog() for node, healer in healers if node.state is State.UP and healer.is_mirror
-    }
+    """Count the pending heals of each mirror that is up, by name. Large counts may be estimates."""
+    found = {}
+    for node, mirror in mirrors_in(nodes).items():
+        if node.state is State.UP:
+            try:
+                found[node.name] = await mirror.backlog()
+            except OSError as error:
+                found[node.name] = Backlog(failure=str(error.strerror or error))
+    return found
 
 
 async def probe(nodes: Iterable[Translator]) -> dict[str, Probe]:
@@ -129,6 +133,10 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
     for node in nodes:
         name, is_up = node.name, node.state is State.UP
         backlog, probed = backlogs.get(name), probes.get(name) or Probe()
+        if backlog is not None and backlog.failure:
+            message = f"cannot count the pending heals of {name}: {backlog.failure}"
+            problems[name].append(Problem(Code.UNCHECKED, name, message))
+            backlog = None
         history = probed.history or HealHistory()
         healer, remote = implementation_of(node, Healable), implementation_of(node, Remote)
         follower = implementation_of(node, Following)

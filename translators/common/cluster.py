@@ -6,6 +6,7 @@ import errno
 import hashlib
 import os
 import re
+import struct
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, TypeVar
@@ -16,18 +17,22 @@ from volgraph.graph import (
     Call,
     Checksums,
     Fd,
+    Gfid,
     Iatt,
+    Loc,
     Outcome,
     Space,
     Translator,
+    Xattrs,
     children_first,
     fail,
     fan_out,
 )
 from volgraph.graph._attrs import frozen
+from volgraph.graph.admin import Remote, find_all
 from volgraph.graph.helpers import read_in_full
 from volgraph.graph.types import NAME_BYTES_MAX
-from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
+from volgraph.graph.xdata import REMEMBERED_KEY, SYNC_DIR_ONLY_KEY
 
 from .missed_changes import ALIKE_NS
 
@@ -220,6 +225,8 @@ def total_space(outcomes: Sequence[Outcome[Space]]) -> Space:
 # The afr's pending counters are stored on the file, and become unavailable with its disk. Without them the afr would
 # treat a replica that this one blames as good, and read stale data.
 
+SIZE_AND_MTIME = struct.Struct(">2q")
+
 
 @frozen
 class Remembered:
@@ -235,9 +242,33 @@ class Remembered:
         """
         return key in self.blames and (copy.size != self.size or self.mtime_ns - copy.mtime_ns > ALIKE_NS)
 
+    def as_xattrs(self) -> Xattrs:
+        """Return the reply for `REMEMBERED_KEY`. Each blame is a key of its own, as a server may have to rename it."""
+        packed = SIZE_AND_MTIME.pack(self.size, min(max(self.mtime_ns, 0), 2**63 - 1))
+        return Xattrs({**dict.fromkeys(sorted(self.blames), b"1"), REMEMBERED_KEY: packed})
+
+
+async def fetch_remembered(node: Translator, call: Call, gfid: Gfid) -> Remembered | None:
+    """Ask a pool behind a server about an unreachable file. Return None if it has no valid record."""
+    try:
+        values = (await node.getxattr(call, Loc(gfid), REMEMBERED_KEY)).values
+    except OSError as error:
+        if error.errno != errno.ENODATA:
+            raise
+        return None
+    packed = values.get(REMEMBERED_KEY)
+    if not isinstance(packed, bytes) or len(packed) != SIZE_AND_MTIME.size:
+        return None
+    return Remembered(frozenset(values) - {REMEMBERED_KEY}, *SIZE_AND_MTIME.unpack(packed))
+
+
+def may_have_served_pool(node: Translator) -> bool:
+    """Return whether a server below a node exports more than a plain brick."""
+    return any(remote.server_heals for remote in find_all(children_first(node), Remote).values())
+
 
 class UnreachableFile(OSError):
-    """A lookup error that carries a `Remembered`. That part is not sent over the network."""
+    """A lookup error that carries a `Remembered`. Across a server, use `fetch_remembered`."""
 
     def __init__(self, error: OSError, remembered: Remembered) -> None:
         super().__init__(error.errno, error.strerror, error.filename)

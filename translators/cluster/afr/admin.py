@@ -35,6 +35,7 @@ from .heal.conflict_copies import count_conflict_copies
 from .heal.conflicts import backlog_of, entry_conflicts, with_versions
 from .heal.context import lacking
 from .heal.history import history_of, note_undecided
+from .heal.lost_files import copies_elsewhere, drop_lost_entries
 from .heal.pending import copies_with_counters, is_conflict
 from .heal.throttle import ScrubThrottle, Throttle
 from .heal.trigger import HealTrigger
@@ -99,6 +100,9 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
     def partial_file_key(self) -> str:
         return Field.INCOMPLETE.key(self.afr.name)
 
+    async def prepare(self, verify: bool) -> bool:
+        return await drop_lost_entries(self.afr)
+
     # --- SelfHealing -------------------------------------------------------------------------------------------------
 
     @property
@@ -140,11 +144,8 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         return self.afr.replicas.keys.owned(key)
 
     async def other_replicas(self, child: Translator, gfid: Gfid, entry: Loc) -> Mapping[str, Iatt]:
-        replicas = self.afr.replicas
-        others = [each for each in replicas.children_up() if each is not child]
-        outcomes = await fan_out(others, Translator.lookup, replicas.own_call(), entry)
-        found = {replicas.keys.pending[replicas.index[each.child]]: each.reply.iatt for each in outcomes if each.ok}
-        return {key: iatt for key, iatt in found.items() if iatt.gfid == gfid}
+        found = await copies_elsewhere(self.afr, child, gfid, entry)
+        return {self.afr.replicas.keys.pending[other]: iatt for other, iatt in found.items()}
 
     async def clear_blame(self, disk: Translator) -> None:
         await clear_disk_blame(self.afr.replicas, disk)

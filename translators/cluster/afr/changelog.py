@@ -47,7 +47,7 @@ import attrs
 
 from volgraph.graph import Answers, Call, Fd, Gfid, Iatt, Loc, Translator, XattropKind, Xattrs, Xdata, fail
 from volgraph.graph._attrs import define, frozen
-from volgraph.graph.xdata import BASELINE_KEY, MISSED_KEY, SETTLE_KEY
+from volgraph.graph.xdata import BASELINE_KEY, LOST_KEY, MISSED_KEY, REMEMBERED_KEY, SETTLE_KEY
 from volgraph.translators.common.missed_changes import NOTHING, MissedChange, PreImage, ours, pack, replica_tag
 from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, GENERATION_SUFFIX, index_of
 from volgraph.translators.storage.changelog import ARBITER_MARKER as ARBITER_MARKER
@@ -498,8 +498,9 @@ def hide_own(keys: Keys, reply: Xattrs) -> Xattrs:
 
 
 def refuse_hidden(keys: Keys, name: str | None) -> None:
-    """Raise ENODATA for a key that callers may not read: a reserved key, or one local to a single brick."""
-    if name is not None and (keys.owned(name) or name.startswith("glusterfs.xattrop_") or name == BASELINE_KEY):
+    """Raise ENODATA for a key that callers may not read: a reserved key, or one local to a single replica."""
+    is_local = name in (BASELINE_KEY, LOST_KEY, REMEMBERED_KEY)
+    if name is not None and (is_local or keys.owned(name) or name.startswith("glusterfs.xattrop_")):
         raise fail(errno.ENODATA, name)
 
 

@@ -39,6 +39,7 @@ from .members import Members
 from .mirrors import mirrors_above, mirrors_in
 from .problems import Cause
 from .scheduler import Scheduler
+from .under_afr import clear_foreign_blame
 
 
 @frozen
@@ -213,6 +214,8 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         if quarantine is not None and quarantine.cause in (Cause.REPLACED, Cause.ROLLED_BACK):
             for mirror, _ in self._active_above():
                 await mirror.clear_blame(members.by_name[name])
+            if not any(mirrors_above(members.unify)):  # a client of this pool's server may have one
+                await clear_foreign_blame(members, members.by_name[name])
         await membership.accept(members, name)
         await self._refresh()
         return HealReport()

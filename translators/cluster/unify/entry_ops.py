@@ -40,7 +40,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.features import InlineFile
-from volgraph.graph.xdata import CONTENTS_KEY
+from volgraph.graph.xdata import CONTENTS_KEY, LOST_KEY
 from volgraph.translators.common.cluster import first_error
 from volgraph.translators.common.missed_changes import expected_by, refuse_others
 
@@ -352,6 +352,10 @@ async def unlink(members: Members, call: Call, loc: Loc, xflags: int) -> Removed
         if found.is_dir:
             raise fail(errno.EISDIR, loc.name)
         refuse_others(expected_by(call), found.gfid)
+        if (lost := call.asked(LOST_KEY)) is not None:
+            members.require_every_disk()
+            if lost != found.gfid or not found.is_lost:
+                raise fail(errno.EBUSY, loc.name)
         data_children = children_with_name(found)
         if found.failure is not None and found.is_offline and pre_image_request(call) is not None:
             raise found.failure  # an afr above needs the description of the removed file

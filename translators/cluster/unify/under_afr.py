@@ -2,6 +2,7 @@
 
 - Blame: a file's namespace entry records that the file blames other replicas, so that this is still known when the file
   is offline or lost (see `Remembered`).
+- A server in between: the afr asks about unreachable files through virtual xattrs.
 - Missed changes: requests for the afr's journal are routed to the member that stores it.
 - Unclean members: the unify reports that a power failure may have cost a member unsynced data.
 """
@@ -9,9 +10,12 @@
 from __future__ import annotations
 
 import errno
+import struct
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import TypeVar
+
+import anyio.lowlevel
 
 from volgraph.graph import (
     ROOT_GFID,
@@ -25,16 +29,19 @@ from volgraph.graph import (
     Renamed,
     State,
     Translator,
+    XattropKind,
     Xattrs,
     Xdata,
+    fail,
     fan_out,
 )
-from volgraph.graph.xdata import MISSED_KEY, PRE_IMAGE_KEY, SUSPECT_KEY
+from volgraph.graph.helpers import entries_of
+from volgraph.graph.xdata import LOST_KEY, MISSED_KEY, PRE_IMAGE_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import Remembered, UnreachableFile, first_error
 from volgraph.translators.common.missed_changes import object_of, pack, unpack
-from volgraph.translators.storage.changelog import XATTROP, counts, index_of
+from volgraph.translators.storage.changelog import ARBITER_MARKER, XATTROP, counts, index_of
 
-from .locate import Found, place_of
+from .locate import Found, found_at, place_of
 from .members import Members
 
 Xattrop = Callable[[], Awaitable[Xattrs]]
@@ -74,6 +81,44 @@ async def raise_if_blaming(members: Members, found: Found) -> None:
     """Raise `UnreachableFile` for an offline or lost file that is recorded as blaming a replica."""
     if found.failure is not None and (known := await remembered(members, found)) is not None:
         raise UnreachableFile(found.failure, known)
+
+
+# --- an afr in another process ----------------------------------------------------------------------------------------
+# It cannot be called through `Replicating`, and gets only the errno of a failed lookup.
+
+COUNTERS = struct.Struct(">3I")
+ARBITER_OFFSET: int = COUNTERS.unpack(ARBITER_MARKER)[0]
+
+
+async def unreachable_xattr(members: Members, call: Call, loc: Loc, name: str) -> Xattrs:
+    """Serve `LOST_KEY` or `REMEMBERED_KEY`."""
+    found = await found_at(members, call, loc)
+    if name == LOST_KEY:
+        if members.may_have_lost if found.gfid == ROOT_GFID else found.is_lost:
+            return Xattrs({LOST_KEY: b""})
+    elif (known := await remembered(members, found)) is not None:
+        return known.as_xattrs()
+    raise fail(errno.ENODATA, name)
+
+
+async def clear_foreign_blame(members: Members, disk: Translator) -> None:
+    """Like `Replicating.clear_blame`, for mirrors whose keys are unknown. Arbiter markers and other flags stay."""
+    call, todo = members.own_call(), [ROOT_GFID]
+    while todo:
+        await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
+        for iatt in filter(None, (entry.iatt for entry in await entries_of(disk, call, todo.pop(), attributes=True))):
+            if iatt.is_dir:
+                todo.append(iatt.gfid)
+            elif undo := _negated_blame((await disk.getxattr(call, Loc(iatt.gfid), None)).values):
+                await disk.xattrop(call, Loc(iatt.gfid), XattropKind.ADD_ARRAY, undo)
+
+
+def _negated_blame(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
+    return {
+        key: COUNTERS.pack(*(-(count % ARBITER_OFFSET) % 2**32 for count in COUNTERS.unpack(value)))
+        for key, value in xattrs.items()
+        if index_of(key) == XATTROP and ".volgraph-" not in key and len(value) == COUNTERS.size and counts(value)
+    }
 
 
 # --- journal of missed changes ----------------------------------------------------------------------------------------

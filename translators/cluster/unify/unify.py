@@ -50,7 +50,7 @@ from volgraph.graph.features import Features, PathQuery, Resolved, features_of, 
 from volgraph.graph.options import Converted
 from volgraph.graph.status import Impact, one_line
 from volgraph.graph.translator import as_node
-from volgraph.graph.xdata import HOLDER_KEY, SUSPECT_KEY
+from volgraph.graph.xdata import HOLDER_KEY, LOST_KEY, REMEMBERED_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import pattern_warning, reply_of_all, total_space
 from volgraph.translators.storage.missed_changes import addresses_journal
 
@@ -460,6 +460,8 @@ class Unify(FileOps):
     async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
         if name is not None and addresses_journal(call, loc.gfid, name):
             return await (await place_of_journal(self.members, call)).getxattr(call, loc, name)
+        if name in (LOST_KEY, REMEMBERED_KEY):
+            return await under_afr.unreachable_xattr(self.members, call, loc, name)
         return await super().getxattr(call, loc, name)
 
     async def removexattr(self, call: Call, loc: Loc, name: str) -> Acknowledged:

@@ -10,6 +10,7 @@
 - `compare`: comparison of contents and attributes.
 - `conflict_copies`: saving a losing version under another name.
 - `resync`: the full heal after a power loss, and nested split-brain.
+- `lost_files`: files that a replica has lost with one disk of its pool.
 - `replica_count`: per-file replica counts and arbiters.
 - `pending`: the backlog that `status` reports.
 - `history`: the heal history and the scrub cursor.

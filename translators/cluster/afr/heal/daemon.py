@@ -30,8 +30,8 @@ from volgraph.graph import (
     Loc,
     LookedUp,
     ReplyFuture,
+    State,
     Translator,
-    copies_below,
     fail,
 )
 from volgraph.graph._attrs import define, field
@@ -435,8 +435,8 @@ class HealDaemon:
 
         def skips(child: Translator, error: OSError) -> bool:
             """Skip errors that concern one directory. The heal of that directory reports them."""
-            if error.errno == errno.ENOTCONN:  # part of a distribute is offline
-                return len(copies_below(child)) > 1 and afr.replicas.index[child] in afr.replicas.up
+            if error.errno == errno.ENOTCONN:  # one disk of a pool is offline, perhaps behind a server
+                return child.state is State.UP and afr.replicas.index[child] in afr.replicas.up
             # A unify has lost a file, a mount hides the directory, or it is another user's.
             return error.errno in (*DAMAGED, errno.EIO, errno.EXDEV, errno.EACCES)
 

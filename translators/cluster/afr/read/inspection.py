@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import NoReturn
 
 from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Loc, LookedUp, Outcome, Translator, Xdata, fail, wind
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 from volgraph.graph.fanout import call_each
 from volgraph.graph.features import PathHint, lookup_path
-from volgraph.translators.common.cluster import Remembered, UnreachableFile
+from volgraph.translators.common.cluster import Remembered, UnreachableFile, fetch_remembered, may_have_served_pool
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE, XATTROP_KEY
 
 from ..changelog import NO_REPLICAS, Changelog, Keys, Kind
@@ -49,13 +50,29 @@ async def reject_if_stale(
     The error is EUCLEAN if the newest copy is damaged, and ENOTCONN if it is unreachable.
     """
     for child, outcome in outcomes.items():
-        if isinstance(error := outcome.error, UnreachableFile) and _is_newest(afr, error.remembered, copies):
-            why = f"its newest version is only on {afr.replicas.name_of(child)} ({error.filename})"
-            raise OSError(errno.ENOTCONN, why)
+        error = outcome.error
+        known = None if error is None else await _remembered(afr, child, gfid, error, copies)
+        if known is not None and _is_newest(afr, known, copies):
+            cause = error.filename if isinstance(error, UnreachableFile) else "a disk of its pool is offline or lost"
+            raise OSError(errno.ENOTCONN, f"its newest version is only on {afr.replicas.name_of(child)} ({cause})")
     damaged = [child for child, outcome in outcomes.items() if outcome.errno in DAMAGED]
     if damaged and (newer := await may_be_newer(afr, gfid, damaged, copies)):
         names = " and ".join(map(afr.replicas.name_of, newer))
         raise OSError(errno.EUCLEAN, f"its newest version is damaged on {names}; repair that disk (fsck)")
+
+
+async def _remembered(
+    afr: ReplicaSet, child: int, gfid: Gfid, error: OSError, others: Collection[int]
+) -> Remembered | None:
+    """Return what a pool has recorded about a file whose lookup failed. One behind a server has to be asked."""
+    if isinstance(error, UnreachableFile):
+        return error.remembered
+    is_unreachable = error.errno in (errno.ENOTCONN, errno.EIO) and child in afr.replicas.up
+    if is_unreachable and may_have_served_pool(afr.children[child]):
+        with suppress(OSError):  # it has no record, or the whole replica is going offline
+            call = afr.replicas.own_call()
+            return await afr.fencing.ask_one(child, lambda node: fetch_remembered(node, call, gfid), others)
+    return None
 
 
 def _is_newest(afr: ReplicaSet, away: Remembered, copies: Mapping[int, Copy]) -> bool:
