@@ -59,7 +59,7 @@ from ..changelog import NO_REPLICAS, Keys, Kind
 from ..journal import merged_journal, pre_images_at
 from ..locks.internal import EntryLock
 from ..read.inode_read import read
-from ..read.inspection import inspect, look, readable_for
+from ..read.inspection import ABSENT, inspect, look, readable_for
 from ..read.lookup import disagree, lookup
 from ..replica_set import ReplicaSet
 from ..replicas import NO_EPOCH
@@ -195,7 +195,8 @@ class NameChange(Change[R]):
     def _mark_link_count(self) -> Phases[None]:
         """Record the replicas that missed the operation on the file that gained a name, or lost one of several.
 
-        A failure is ignored, as only the link count depends on the record. GlusterFS's healer would never clear it.
+        The file may lose its last name meanwhile, and an unlink must work on a full disk. Any other failure drops the
+        replica. GlusterFS bricks get no record, as their healer would never clear it.
         """
         transaction, afr = self.transaction, self.transaction.afr
         if isinstance(reply := self.any_reply, Made):
@@ -207,7 +208,11 @@ class NameChange(Change[R]):
             return
         stats = yield transaction.phase("look", transaction.live, partial(transaction.ask_for_attributes, target=file))
         if named := [child for child, each in stats.items() if each.value is not None and each.value.iatt.nlink]:
-            yield transaction.update_phase("post-op", named, file, afr.replicas.keys.link_blame(self.missed_by))
+            marked = yield transaction.update_phase(
+                "post-op", named, file, afr.replicas.keys.link_blame(self.missed_by)
+            )
+            harmless = (*ABSENT, errno.ENOSPC, errno.EDQUOT)
+            transaction.drop({child: each for child, each in marked.items() if each.errno not in harmless})
             afr.replicas.inodes[file.gfid].stale_links |= self.blame
             afr.replicas.expire(file.gfid)
 
