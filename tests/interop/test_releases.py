@@ -625,6 +625,30 @@ def test_an_offsite_copy_is_continued_and_restored(release, option, tmp_path, ru
     assert CURRENT.command("cat", f"{spec}:/later") == spec.read_text()
 
 
+@since_third
+@pytest.mark.parametrize("option", [None, "key-file"])
+def test_offsite_copy_is_restored_as_it_is_and_starts_the_history(release, option, tmp_path, run):
+    (tmp_path / "far").mkdir()
+    far = volume("far", "storage/posix", {"directory": tmp_path / "far"})
+    key = secret(release, tmp_path, option) if option else {}
+    spec = above_mirror(tmp_path, "features/follow", {"target": "far", **key}, far)
+    release.play(session(spec, [*BEFORE, ("heal",), *AFTER, ("heal",)]))
+    for name in "ab":
+        shutil.rmtree(tmp_path / name)
+        (tmp_path / name).mkdir()
+
+    succeed(run, "restore", spec)
+    assert_whole(spec)
+
+    with volgraph.open_sync(spec) as vol:
+        first = vol.list_offsite()[0]
+        vol.rmtree("/t")
+        assert vol.heal().clean
+        assert vol.check_offsite().is_whole
+        assert vol.restore_offsite(as_of=first.time).is_whole
+    assert_whole(spec)
+
+
 @each_layout({"afr": replace(MIRROR, versions=(THIRD,))}, both_formats=["afr"])
 def test_stamps_distinguish_mirror_writes_from_out_of_band_edits(release, layout, metadata, tmp_path):
     spec = layout.create(tmp_path, metadata)

@@ -11,6 +11,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import VOLGRAPH
+from tests.support.gluster.volfiles import volume as node
 from tests.support.mirrors import mirror_volfile
 from tests.support.waiting import wait_until
 from volgraph.cli.common import moment
@@ -193,6 +194,40 @@ def test_check_finds_bit_rot_and_its_hint_repairs_it(folder, run):
     assert run(*hinted(output, "heal"))[0] == run("restore", "--check", "v.vol")[0] == 0
 
 
+def make_conflict(folder, run):
+    """Change /docs/one on each replica while the other is offline."""
+    for online, offline in ("ab", "ba"):
+        (folder / offline).rename(folder / "unplugged")
+        (folder / "new").write_text(online)
+        assert run("cp", "new", "v.vol:/docs/one")[0] == 0
+        (folder / "unplugged").rename(folder / offline)
+
+
+def test_overwrite_saves_both_versions_of_a_conflict(folder, run):
+    make_conflict(folder, run)
+
+    assert run("restore", "--overwrite", "v.vol")[0] == run("heal", "v.vol")[0] == 0
+
+    assert [each.read_text() for each in sorted((folder / "b/docs").glob("one*"))] == ["one", "a", "b"]
+
+
+def test_conflict_behind_a_server_is_not_overwritten(folder, run):
+    make_conflict(folder, run)
+    options = {"listen-port": 0, "transport.socket.bind-address": "127.0.0.1", "auth.addr.mirror.allow": "127.0.0.1"}
+    (folder / "s.vol").write_text(mirror_volfile("a", "b") + node("server", "protocol/server", options, "mirror"))
+    with subprocess.Popen([*VOLGRAPH, "serve", "s.vol"], stdout=subprocess.PIPE, text=True) as server:
+        try:
+            port = int(next(line for line in server.stdout if line.startswith("serving")).rpartition(":")[2])
+            options = {"remote-host": "127.0.0.1", "remote-port": port, "remote-subvolume": "mirror"}
+            (folder / "c.vol").write_text(node("mirror", "protocol/client", options) + FOLLOW.replace("${delay}", "1h"))
+            assert run("rm", "c.vol:/docs/two")[0] == 0
+            assert run("restore", "--overwrite", "c.vol")[0] == 1
+        finally:
+            server.terminate()
+
+    assert [(folder / path).read_text() for path in ("a/docs/one", "b/docs/one", "b/docs/two")] == ["a", "b", "two"]
+
+
 def test_holes_are_restored_as_holes(folder, run):
     with volgraph.open_sync("v.vol") as volume, volume.open("/image", "wb") as file:
         for megabytes in range(8):
@@ -207,26 +242,48 @@ def test_holes_are_restored_as_holes(folder, run):
     assert (folder / "a/old/image").stat().st_blocks * 512 < 1 << 20
 
 
-@pytest.mark.parametrize("flag", ["--accept", "--forget"])
-def test_hints_for_lost_pool_files_put_restore_before_discard(flag, tmp_path, monkeypatch, run):
+def write_pool_spec(folder, *disks):
+    bricks = "".join(node(name, "storage/posix", {"directory": name}) for name in (*disks, "names"))
+    pool = node("pool", "cluster/unify", {"namespace": "names", "scheduler": "rr"}, *disks)
+    (folder / "v.vol").write_text(bricks + pool + FOLLOW.replace("${delay}", "1h").replace("mirror", "pool"))
+
+
+@pytest.fixture
+def pool(tmp_path, monkeypatch):
+    """The current directory, with `v.vol`: a pool with one file on each disk. Both are on the target."""
     monkeypatch.chdir(tmp_path)
     for name in ("a", "b", "names", "far"):
         os.mkdir(name)
-    brick = "volume {0}\n type storage/posix\n option directory {0}\nend-volume\n".format
-    pool = "volume pool\n type cluster/unify\n option namespace names\n option scheduler rr\n"
-    pool += " subvolumes a b\nend-volume\n"
-    spec = "".join(map(brick, ("a", "b", "names"))) + pool + FOLLOW.replace("${delay}", "1h").replace("mirror", "pool")
-    (tmp_path / "v.vol").write_text(spec)
+    write_pool_spec(tmp_path, "a", "b")
     with volgraph.open_sync("v.vol") as volume:
         for name in "xy":
             volume.write_text(name, name)
         volume.heal()
+    return tmp_path
+
+
+def test_unreadable_file_on_two_pool_disks_is_not_overwritten(pool, run):
+    [file] = (pool / "a").glob("[xy]")
+    subprocess.run(["cp", "-a", file, "b"], check=True)
+    for disk in "ab":
+        (pool / disk / file.name).write_text(disk)
+    [location] = [name for name in os.listxattr(pool / "names" / file.name) if name.endswith(".label")]
+    os.removexattr(pool / "names" / file.name, location)
+    assert run("cat", f"v.vol:/{file.name}")[0] == 1
+
+    assert run("restore", "--overwrite", "v.vol")[0] == 1
+
+    assert [(pool / disk / file.name).read_text() for disk in "ab"] == ["a", "b"]
+
+
+@pytest.mark.parametrize("flag", ["--accept", "--forget"])
+def test_hints_for_lost_pool_files_put_restore_before_discard(flag, pool, run):
     shutil.rmtree("b")
     if flag == "--accept":
         os.mkdir("b")
     run("heal", flag, "b", "v.vol")
     if flag == "--forget":
-        (tmp_path / "v.vol").write_text(spec.replace(brick("b"), "").replace("subvolumes a b", "subvolumes a"))
+        write_pool_spec(pool, "a")
 
     for _, output in (run("heal", "v.vol"), run("heal", "--lost", "v.vol")):
         assert output.index("volgraph restore") < output.index("--discard")
