@@ -7,7 +7,7 @@ stream. A file without zeros costs no fop beyond its reads and writes.
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import groupby
 
 from .helpers import read_in_full, write_in_full
@@ -23,18 +23,19 @@ ZERO_PAGE = bytes(PAGE_BYTES)
 CANNOT_SEEK = (errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL)
 
 
-async def next_data(node: Translator, call: Call, fd: Fd, offset: int, limit: int) -> int:
-    """Skip the hole at `offset`, if the node reports one, but not beyond `limit`. Return the new offset."""
-    if offset >= limit:
-        return offset
-    try:
-        return max(offset, min((await node.seek(call, fd, offset, SEEK_DATA)).offset, limit))
-    except OSError as error:
-        if error.errno == errno.ENXIO:
-            return limit
-        if error.errno in CANNOT_SEEK:
-            return offset
-        raise
+async def next_data(files: Iterable[tuple[Translator, Call, Fd]], offset: int, limit: int) -> int:
+    """Advance `offset` over what all `files` report as a hole, but not beyond `limit`."""
+    for node, call, fd in files:
+        if limit <= offset:
+            break
+        try:
+            limit = min(limit, (await node.seek(call, fd, offset, SEEK_DATA)).offset)
+        except OSError as error:
+            if error.errno in CANNOT_SEEK:
+                return offset
+            if error.errno != errno.ENXIO:
+                raise
+    return max(offset, limit)
 
 
 class SparseReader:
@@ -59,7 +60,7 @@ class SparseReader:
             raise StopAsyncIteration
         await checkpoint()  # bricks that never suspend would starve other tasks
         if self._may_be_in_hole:
-            start = await next_data(*self._file, start, self._size - 1)
+            start = await next_data([self._file], start, self._size - 1)
         data = bytes(await read_in_full(*self._file, min(PIECE_BYTES, self._size - start), start))
         if not data:
             raise StopAsyncIteration

@@ -16,6 +16,7 @@ from volgraph.graph import SEEK_DATA, SEEK_HOLE, Call, Fd, Gfid, Iatt, Loc, Tran
 from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph.sparse import next_data
 from volgraph.graph.xdata import ENCODED_KEY
 from volgraph.translators.common.baseline import CHECKSUM_BYTES
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
@@ -30,6 +31,8 @@ from .context import HealContext
 
 BLOCK_BYTES = 1 << 20
 PATH_MAX = 65536
+HOLE_BLOCKS_MAX = 1 << 16
+"""The number of blocks of a hole that are added to a checksum in one step."""
 CANNOT = frozenset((errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL))
 """Errors that mean that the file system does not support holes."""
 
@@ -60,18 +63,27 @@ async def compare_bytes(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) 
     A file that is a prefix of another counts as unfinished: it has no data of its own.
     """
     groups = [frozenset(files)] if files else []
-    for offset in range(0, min((iatt.size for iatt in files.values()), default=0), BLOCK_BYTES):
+    size, offset = min((iatt.size for iatt in files.values()), default=0), 0
+    while offset < size:
         await checkpoint()
-        length = min(BLOCK_BYTES, min(iatt.size for iatt in files.values()) - offset)
+        length = min(BLOCK_BYTES, size - offset)
         groups = [part for group in groups for part in await group_by_contents(afr, call, files, group, offset, length)]
         if len(groups) == len(files):
             break
+        offset = await _skip_holes(afr, call, files, offset + length, size - 1)
     whole = frozenset[int]()
     if len(groups) == 1:
         longest = max(iatt.size for iatt in files.values())
         whole = frozenset(child for child, iatt in files.items() if iatt.size == longest)
     sizes = {child: iatt.size for child, iatt in files.items()}
     return Comparison(sorted((part for group in groups for part in _split_by(sizes, group)), key=min), whole)
+
+
+async def _skip_holes(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt], offset: int, limit: int) -> int:
+    """Advance `offset` over what is a hole on every replica, but not beyond `limit`."""
+    if any(iatt.blocks * 512 >= iatt.size for iatt in files.values()):
+        return offset
+    return await next_data([(afr.children[child], call, Fd(iatt.gfid)) for child, iatt in files.items()], offset, limit)
 
 
 async def group_by_contents(
@@ -100,13 +112,22 @@ def new_checksum() -> Any:
     return hashlib.blake2b(digest_size=CHECKSUM_BYTES)
 
 
+async def repeated_blocks(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt], offset: int, size: int) -> int:
+    """Return the number of blocks that share the checksum of the one at `offset`: those of a common hole, or 1."""
+    limit = offset + min((size - 1 - offset) // BLOCK_BYTES, HOLE_BLOCKS_MAX) * BLOCK_BYTES
+    return max(1, (await _skip_holes(afr, call, files, offset, limit) - offset) // BLOCK_BYTES)
+
+
 async def checksums(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) -> Mapping[int, bytes]:
     """Return the whole-file checksum on each replica. The files must be of equal size."""
     sums = {child: new_checksum() for child in files}
-    for offset in range(0, max((iatt.size for iatt in files.values()), default=0), BLOCK_BYTES):
+    size, offset = max((iatt.size for iatt in files.values()), default=0), 0
+    while offset < size:
         await checkpoint()
+        blocks = await repeated_blocks(afr, call, files, offset, size)
         for child, of_piece in (await sums_of_piece(afr, call, files, files, offset, BLOCK_BYTES)).items():
-            sums[child].update(of_piece)
+            sums[child].update(of_piece * blocks)
+        offset += blocks * BLOCK_BYTES
     return {child: each.digest() for child, each in sums.items()}
 
 

@@ -42,6 +42,7 @@ from ..heal.compare import (
     has_only_damage,
     is_torn,
     new_checksum,
+    repeated_blocks,
     sums_of_piece,
     targets,
     unreadable_copies,
@@ -343,13 +344,14 @@ async def _pieces_seem_alike(healing: HealContext) -> bool:
         return False
     size, children = next(iter(iatts.values())).size, frozenset(iatts)
     clock, whole, states = healing.afr.seams.clock, new_checksum(), await states_of(healing)
-    began = clock.monotonic()
-    for offset in range(0, size, BLOCK_BYTES):
+    began, offset = clock.monotonic(), 0
+    while offset < size:
         await clock.sleep(PAUSE_SHARE * (clock.monotonic() - began))
         length = min(BLOCK_BYTES, size - offset)
         healing.run.pace.account_bytes(length)
         await healing.run.pace.rest(healing.afr)
         began = clock.monotonic()
+        blocks = await repeated_blocks(healing.afr, healing.call, iatts, offset, size)
         piece = healing.afr, healing.call, iatts, children, offset, length
         sums = await sums_of_piece(*piece)
         if len(set(sums.values())) > 1:
@@ -357,7 +359,8 @@ async def _pieces_seem_alike(healing: HealContext) -> bool:
                 sums = await sums_of_piece(*piece)
             if len(set(sums.values())) > 1:
                 return False
-        whole.update(sums[min(sums)])
+        whole.update(sums[min(sums)] * blocks)
+        offset += blocks * BLOCK_BYTES
     if len(_groups_of_equals(healing)) < 2 and await _was_read_to_the_end(healing, states, size):
         await remember(healing, states, whole.digest())
     return True

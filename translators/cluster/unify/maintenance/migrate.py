@@ -39,7 +39,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.helpers import entries_of, read_in_full
-from volgraph.graph.sparse import PIECE_BYTES, copy_sparse, next_data, write_sparse
+from volgraph.graph.sparse import PIECE_BYTES, ZERO_PAGE, copy_sparse, next_data, write_sparse
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
 
@@ -150,9 +150,7 @@ class Copy:
                 data = await read_in_full(*source, length, offset)
                 self.is_whole &= len(data) == length
                 await write_sparse(*target, data, offset, old=bytes(await read_in_full(*target, length, offset)))
-            # Skip what is a hole in both files, except for the last byte, which reveals a truncation.
-            offset += length
-            offset = await next_data(*target, offset, await next_data(*source, offset, size - 1))
+            offset = await next_data((source, target), offset + length, size - 1)  # the last byte reveals a truncation
 
     async def _is_equal(self, offset: int, length: int) -> bool:
         one, other = await range_checksums((self.source, self.target), self.call, self.fd, offset, length)
@@ -491,13 +489,17 @@ async def _replay_backlog(members: Members) -> None:
 async def have_same_bytes(members: Members, one: Translator, gfid: Gfid, other: Translator, its_gfid: Gfid) -> bool:
     """Return whether a file on one child has the same contents as a file on another."""
     call, offset = members.own_call(), 0
+    ours, theirs = (one, call, Fd(gfid)), (other, call, Fd(its_gfid))
     while True:
-        data = bytes(await read_in_full(one, call, Fd(gfid), PIECE_BYTES, offset))
-        if data != bytes(await read_in_full(other, call, Fd(its_gfid), PIECE_BYTES, offset)):
+        data = bytes(await read_in_full(*ours, PIECE_BYTES, offset))
+        if data != bytes(await read_in_full(*theirs, PIECE_BYTES, offset)):
             return False
         if not data:
             return True
         offset += len(data)
+        if data.endswith(ZERO_PAGE):
+            size = (await one.stat(call, Loc(gfid))).iatt.size
+            offset = await next_data((ours, theirs), offset, size - 1)
 
 
 class Difference(StrEnum):

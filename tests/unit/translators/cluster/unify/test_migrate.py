@@ -13,7 +13,7 @@ import pytest
 from tests.support.cluster.unify_bench import Bench, Disks, Plan, breaches, clients, error_of, unified
 from volgraph.graph import Fd, Flock, Loc, LockCommand, LockType, NewAttributes
 from volgraph.graph.admin import Unmoved
-from volgraph.translators.cluster.unify.maintenance.migrate import ON_TWO_DISKS, Copy
+from volgraph.translators.cluster.unify.maintenance.migrate import ON_TWO_DISKS, Copy, have_same_bytes
 from volgraph.translators.features.shard.sizes import SIZE_KEY
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.translators.storage.memory.inode import PAGE
@@ -117,7 +117,10 @@ async def test_later_pass_copies_new_data_and_new_holes_without_filling_holes() 
         await copy.catch_up(size)
         await bench.top.discard(bench.call, fd, punched, PAGE)
         await bench.top.writev(bench.call, fd, b"new", written)
+        both = (bench.top.members, copy.source, fd.gfid, copy.target, fd.gfid)
+        assert not await have_same_bytes(*both)
         await copy.catch_up(size)
+        assert await have_same_bytes(*both)
 
         found = [bytes((await copy.target.readv(copy.call, copy.made, 3, at)).data) for at in (punched, written)]
         assert (found, copy.is_whole, bench.disks.children[1].pages) == ([bytes(3), b"new"], True, 2)
@@ -125,6 +128,7 @@ async def test_later_pass_copies_new_data_and_new_holes_without_filling_holes() 
         await bench.top.ftruncate(bench.call, fd, size - 1)
         await copy.catch_up(size)
         assert not copy.is_whole
+        assert not await have_same_bytes(*both)
         copy.close()
 
 

@@ -1,0 +1,60 @@
+"""Commands that copy a file between real bricks keep its holes, and do not read them."""
+
+import os
+
+import pytest
+
+import volgraph
+from tests.support.commands import command
+
+SIZE = 1 << 38
+OFFSETS = range(SIZE // 2, SIZE // 2 + (16 << 20), 1 << 20)
+
+
+def spec(directory, kind, *options):
+    bricks = ["a", "b", *["names"] * (kind == "unify")]
+    for name in bricks:
+        (directory / name).mkdir()
+    text = "".join(f"volume {name}\n type storage/posix\n option directory {name}\nend-volume\n" for name in bricks)
+    lines = "".join(f" option {each}\n" for each in options)
+    (directory / "v.vol").write_text(f"{text}volume top\n type cluster/{kind}\n{lines} subvolumes a b\nend-volume\n")
+    return directory / "v.vol"
+
+
+def write_image(file, data):
+    for offset in OFFSETS:
+        file.seek(offset)
+        file.write(data)
+    file.truncate(SIZE)
+
+
+def assert_is_image(path, data):
+    with path.open("rb") as file:
+        assert {os.pread(file.fileno(), len(data), offset) for offset in OFFSETS} == {data}
+    assert path.stat().st_size == SIZE
+    assert path.stat().st_blocks * 512 < 4 << 20
+
+
+def test_drain_keeps_holes(tmp_path):
+    with volgraph.open_sync(spec(tmp_path, "unify", "namespace names")) as volume, volume.open("/image", "wb") as file:
+        write_image(file, b"data")
+    old, new = "ab" if (tmp_path / "a/image").exists() else "ba"
+
+    assert command("drain", "v.vol", old, cwd=tmp_path).returncode == 0
+    assert_is_image(tmp_path / new / "image", b"data")
+
+
+@pytest.mark.parametrize("same_gfid", [False, True])
+def test_conflict_copy_keeps_holes(tmp_path, same_gfid):
+    with volgraph.open_sync(spec(tmp_path, "afr")) as volume:
+        if same_gfid:
+            volume.write_bytes("/image", b"old")
+    for name in "ab":
+        with (tmp_path / name / "image").open("wb") as file:
+            write_image(file, name.encode())
+
+    assert command("heal", "--verify", "--resolve", "source=a", "v.vol:/image", cwd=tmp_path).returncode == 0
+    for name in "ab":
+        (copy,) = (tmp_path / name).glob("image.conflict-*")
+        assert_is_image(copy, b"b")
+        assert_is_image(tmp_path / name / "image", b"a")
