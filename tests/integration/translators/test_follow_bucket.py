@@ -3,6 +3,7 @@
 import errno
 import os
 import threading
+import unicodedata
 from base64 import b64encode
 from collections import Counter
 from contextlib import asynccontextmanager, closing
@@ -201,6 +202,17 @@ async def test_large_file_named_like_an_error_is_sent(s3):
     assert s3.objects["home/SlowDown.flac"].data == MULTIPART
 
 
+async def test_file_that_the_store_rejects_does_not_stop_the_others(s3):
+    s3.fault = lambda request: request.body == b"rejected" and (422, "Unprocessable")
+    async with opened(s3) as volume:
+        for path, data in {"/a": b"1", "/bad": b"rejected", "/z": b"2"}.items():
+            await volume.write_bytes(path, data)
+        report = await volume.heal()
+
+    assert [item.path for item in report.failed + report.pending] == ["/bad"]
+    assert {"home/a", "home/z"} <= s3.objects.keys()
+
+
 # --- the spec, the credentials file and the environment ---------------------------------------------------------------
 
 
@@ -298,6 +310,16 @@ async def test_archived_object_can_be_neither_read_nor_copied(s3):
             await target.copy("f", "g", 1)
 
 
+async def test_sending_continues_after_everything_was_archived(s3):
+    async with opened(s3) as volume:
+        await send(volume, {"/changed": b"1", "/kept": b"2"})
+        s3.archived = {each.etag for key, each in s3.objects.items() if not key.endswith("owner")}
+        await send(volume, {"/changed": b"three", "/new": b"4"})
+        s3.archived.clear()
+
+        assert await restored(s3) == await tree_of(volume)
+
+
 async def test_restore_names_an_archived_file_and_restores_the_others(s3):
     async with opened(s3) as volume:
         await send(volume, {f"/cold{number}": b"cold" for number in range(40)} | {"/warm": b"warm"})
@@ -307,3 +329,13 @@ async def test_restore_names_an_archived_file_and_restores_the_others(s3):
 
         assert (report.missed, report.took_over) == (40, False)
         assert contents_of(await tree_of(new)) == {"/warm": b"warm"}
+
+
+async def test_store_that_normalizes_keys_keeps_both_forms_of_a_name(s3):
+    s3.normalize = partial(unicodedata.normalize, "NFC")
+    async with opened(s3) as volume:
+        await send(volume, {"/cafe\u0301": b"renamed", "/e\u0301": b"decomposed", "/\u00e9": b"composed"})
+        await volume.rename("/cafe\u0301", "/caf\u00e9")
+        await send(volume, {})
+
+        assert await restored(s3) == await tree_of(volume)
