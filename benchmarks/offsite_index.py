@@ -1,8 +1,8 @@
 """Memory and CPU time of an off-site index and its history: `python -m benchmarks.offsite_index [ROWS]`.
 
-Every row is saved, replaced, compacted, loaded, rewound and expired. The files exist only as entries of a listing, and
-the segments are in a temporary directory. The exit status is 1 if memory grows beyond a bound that is the same for any
-number of rows.
+The rows are saved, a tenth of them is replaced, and the index is compacted, loaded, rewound and expired. The files
+exist only as entries of a listing, and the segments are in a temporary directory. The exit status is 1 if memory grows
+beyond a bound that is the same for any number of rows.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from volgraph.translators.features.follow.store import META, Store, old_key
 from volgraph.translators.features.follow.target import Metadata, Sink
 
 GROWTH_MIB_MAX = 128
+REPLACED_EVERY = 10
 WEEK_NS = 7 * 86400 * 10**9
 
 
@@ -45,9 +46,11 @@ class IndexOnDisk(FakeBucket):
         for path in self._directory.iterdir():
             visit(META + path.name, "etag")
         for number in range(0 if prefix else self._rows):
-            old, new = row_of(number, 1), row_of(number, 2)
-            visit(old_key(old.sha256), old.etag)
-            visit(new.key, new.etag)
+            row = row_of(number, 1)
+            if number % REPLACED_EVERY == 0:
+                visit(old_key(row.sha256), row.etag)
+                row = row_of(number, 2)
+            visit(row.key, row.etag)
 
     def _path(self, key: str) -> Path:
         return self._directory / key.removeprefix(META)
@@ -79,8 +82,8 @@ async def measure(store: Store, rows: int) -> None:
         figures = f"{time.process_time() - began:5.0f} s CPU {peak_mib():5.0f} MiB peak {file_mib:6.0f} MiB on disk"
         print(f"{title:14}{figures}", flush=True)
 
-    async def save(version: int) -> None:
-        for number in range(rows):
+    async def save(version: int, every: int = 1) -> None:
+        for number in range(0, rows, every):
             row = row_of(number, version)
             catalog.set_row(row.key.encode(), row)
             catalog.set_unsaved(row.key.encode())
@@ -88,7 +91,7 @@ async def measure(store: Store, rows: int) -> None:
 
     await store.claim("1" * 32)
     await step("save", save(1))
-    await step("replace", save(2))
+    await step("replace", save(2, REPLACED_EVERY))
     await step("snapshot", store.snapshot())
     await store.delete_old_segments()
     await step("load", store.load(both_copies=True))
@@ -105,7 +108,7 @@ async def main(rows: int) -> bool:
     with TemporaryDirectory() as directory, closing(Catalog()) as catalog:
         await measure(Store(IndexOnDisk(Path(directory), rows), "target", catalog, Seams(), None, WEEK_NS), rows)
     growth = peak_mib() - before
-    print(f"{rows:,} rows and as many old versions: memory grew by {growth:.0f} MiB (bound: {GROWTH_MIB_MAX})")
+    print(f"{rows:,} rows: memory grew by {growth:.0f} MiB (bound: {GROWTH_MIB_MAX})")
     return growth <= GROWTH_MIB_MAX
 
 

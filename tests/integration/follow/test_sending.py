@@ -52,6 +52,12 @@ def opened(site, **options):
     return site.open_over(Memory("m", store=site.disks[0]), **options)
 
 
+def limited(site, size_limit, seed, **options):
+    far = Memory("far", store=site.far, size_limit=size_limit)
+    top = Follow("offsite", [Memory("m", store=site.disks[0])], target=far, delay=NEVER, **site.options, **options)
+    return volgraph.open(top, seams=simulated(seed))
+
+
 def now(volume):
     return volume.graph.top.seams.clock.time_ns() / 1e9
 
@@ -128,6 +134,21 @@ async def test_thinning_spares_first_stable_hourly_and_last_versions(site, monke
 
 
 @virtual_time
+async def test_version_that_was_stable_before_its_upload_is_not_thinned():
+    site = Site()
+    async with opened(site) as volume:
+        await send(volume, f=b"first")
+        await volume.write_bytes("/f", b"sent late")
+        await anyio.sleep(2.5 * HOUR - now(volume) % HOUR)
+        before = await send(volume)
+        await send(volume, f=b"last")
+        await anyio.sleep(DAY)
+        await send(volume)
+
+    assert await restored(site, before) == {"f": b"sent late"}
+
+
+@virtual_time
 async def test_rename_adds_no_history_and_the_old_name_outlives_the_new_one(site):
     async with opened(site) as volume:
         before = await send(volume, a=b"old")
@@ -193,29 +214,36 @@ async def test_state_behind_an_index_gap_stays_reported_after_the_repair():
 @pytest.mark.parametrize("has_space_for_index", [False, True])
 @pytest.mark.parametrize("site", ["volume", "volume+key"], indirect=True)
 async def test_full_target_keeps_its_history_until_keep_is_lowered(site, has_space_for_index, keep):
-    def limited(seed, **options):
-        far = Memory("far", store=site.far, size_limit=limit)
-        top = Follow("offsite", [Memory("m", store=site.disks[0])], target=far, delay=NEVER, **site.options, **options)
-        return volgraph.open(top, seams=simulated(seed))
-
     old, new = noise(1, 300 * KIB), noise(2, 200 * KIB)
     async with opened(site) as volume:
         before = await send(volume, old=old)
         await send(volume, old=None)
     limit = site.far.pages * 4 * KIB + has_space_for_index * 100 * KIB
     await anyio.sleep(2 * DAY)
-    async with limited(100) as volume:
+    async with limited(site, limit, 100) as volume:
         await volume.write_bytes("/new", new)
         assert not (await volume.heal()).clean
-    async with limited(101) as volume:
+    async with limited(site, limit, 101) as volume:
         assert await diagnosis(volume) == ("degraded", ["target-full"])
         assert "option keep" in str(await volume.health())
     assert await restored(site, before) == {"old": old}
 
-    async with limited(102, keep=keep) as volume:
+    async with limited(site, limit, 102, keep=keep) as volume:
         await send(volume)
         assert await diagnosis(volume) == ("healthy", [])
     assert await restored(site) == {"new": new}
+
+
+@virtual_time
+@pytest.mark.parametrize("site", ["volume", "volume+key"], indirect=True)
+async def test_removal_frees_a_full_target_that_keeps_no_history(site):
+    async with opened(site, keep=0) as volume:
+        await send(volume, large=noise(1, 300 * KIB), a=b"x")
+    async with limited(site, site.far.pages * 4 * KIB, 100, keep=0) as volume:
+        await volume.rename("/a", "/b")
+        await send(volume, large=None, new=b"y")
+
+    assert await restored(site) == {"b": b"x", "new": b"y"}
 
 
 # --- checks of the target ---------------------------------------------------------------------------------------------

@@ -299,12 +299,12 @@ class Follower(Following, Diagnosable):
             yield Problem(cause or "held-back", name, f"{name} {text}", self._remedies_for(cause, path), impact)
 
     def _remedies_for(self, cause: str, path: str = "") -> tuple[Remedy, ...]:
-        name, heal = self._node.name, ("volgraph", "heal", SPEC)
+        name = self._node.name
         if cause == TARGET_FULL:
-            shorten = f"give up history: lower option keep of {name} (0 frees all), and reload any running process"
+            shorten = f"to give up history, lower option keep of {name} (0 frees all) and reload any running process"
             free = shorten if self._settings.keep else "remove or exclude files"
             wait = [Remedy(f"nothing is deleted while {self._sender.doubt}")] if self._sender.doubt else []
-            return Remedy(f"add space to {self._settings.location}"), Remedy(f"or {free}; then", heal), *wait
+            return Remedy(f"add space to {self._settings.location}"), Remedy(f"or, {free}"), *wait, RETRY
         if cause == MAY_BE_DAMAGED:
             restore = ("volgraph", "restore", "--from", name, "--to", "/restored", f"{SPEC}:{path or '/PATH'}")
             touch = Remedy("if the file is right, as after a write through mmap, touch it to have it sent")

@@ -165,7 +165,8 @@ class History:
         later = self._one("SELECT fields FROM versions WHERE path = ? AND since = ? AND size > 0", gap.path, gap.until)
         has_later = later and parse_row(later[0]).mtime >= row.mtime
         is_in_place = row.key.encode() == gap.path and self._catalog.is_intact(row)  # other paths may rely on it
-        return bool(row.key and has_earlier and has_later and not is_in_place)
+        was_stable = row.ctime and row.seen - row.ctime >= STABLE_NS  # on the volume, before it could be sent
+        return bool(row.key and not was_stable and has_earlier and has_later and not is_in_place)
 
     # --- states and versions ------------------------------------------------------------------------------------------
 

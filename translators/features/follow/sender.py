@@ -108,7 +108,7 @@ class Sender:
         """Held by gfid during an upload, so that the other names of a file find its contents on the target."""
         self._failures = 0
         self._has_new_contents = False
-        """Whether an unsaved row has an object that no saved row has."""
+        """Whether an unsaved row has contents that no saved row has."""
         self.prune_at = 0.0
         """When the history is next expired and thinned, on the monotonic clock."""
         self._free_at = 0.0
@@ -255,7 +255,8 @@ class Sender:
             return
         catalog.set_row(path, row)
         catalog.set_unsaved(path)
-        self._has_new_contents |= row is not None and row.key != (old.key if old else "")
+        if row and row.key and self._store.history.size_of(row.sha256) is None:
+            self._has_new_contents = True
         if old and old.key and (row is None or row.key != old.key):
             catalog.add_garbage(old.key)
         if old is None or row is None or row._replace(seen=old.seen, ctime=old.ctime) != old:
