@@ -18,8 +18,8 @@ import json
 import logging
 import os
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from hashlib import sha256
 from typing import Any, ClassVar, NoReturn, TypeVar
@@ -125,6 +125,13 @@ class Objects:
             return MISSING
         except Exception as error:  # client libraries have exception types of their own
             raise StoreError(f"{method} {path!r} failed: {type(error).__name__}: {error}") from error
+
+
+@asynccontextmanager
+async def direct_access(node: PathStore) -> AsyncIterator[Objects]:
+    """Pause a running brick, so that a test can call its four methods without overlapping the brick's own calls."""
+    async with node._store_lock:
+        yield Objects(node, node._go_offline)
 
 
 # --- the index --------------------------------------------------------------------------------------------------------

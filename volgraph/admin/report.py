@@ -41,7 +41,10 @@ def mirrors_up(graph: Graph) -> dict[Translator, Healable]:
 
 
 def unhealable(graph: Graph) -> list[HealItem]:
-    """Return an item for each cluster that cannot be asked, so that no report claims that its children agree."""
+    """Return an item for each cluster that cannot be asked, so that no report claims that its children agree.
+
+    A cluster with `is_mirror = False` has no replicas that could disagree, so it need not be `Healable`.
+    """
     healable = find_all(graph.nodes, Healable)
     return [
         HealItem(
@@ -51,7 +54,7 @@ def unhealable(graph: Graph) -> list[HealItem]:
             code=HealCode.UNSUPPORTED,
         )
         for node in graph.nodes
-        if len(node.children) > 1 and not is_server(node) and node not in healable
+        if len(node.children) > 1 and not is_server(node) and node not in healable and getattr(node, "is_mirror", True)
     ]
 
 

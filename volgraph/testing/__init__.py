@@ -1,5 +1,6 @@
 """The testing kit: translator conformance, replication under faults, and crash consistency.
 
+    testing.check_translator(lambda child: Meter("meter", [child]))         # the one check that a plugin needs
     testing.check_conformance(lambda child: Meter("meter", [child]))        # the contract of every fop
     testing.check_in_mirror(lambda child: Meter("meter", [child]))          # in a mirror, through outages and heals
     testing.check_against_directory(lambda child: Meter("meter", [child]))  # random operations against a directory
@@ -11,6 +12,7 @@
 
 Every check raises `CheckFailed`, and takes `examples`, `seed` and `replay`. Names are imported on first use.
 
+- `translator`: `check_translator`, which runs the checks below in the stacks of `positions`.
 - `conformance`: the contract of each fop.
 - `in_mirror`: a translator as a leg of a mirror and above one. `restart` rebuilds a stack over its storage.
 - `machine`: a Hypothesis state machine for a whole stack.
@@ -27,6 +29,7 @@ Every check raises `CheckFailed`, and takes `examples`, `seed` and `replay`. Nam
 """
 
 from importlib import import_module
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -77,6 +80,7 @@ if TYPE_CHECKING:
     )
     from .sweeps.operations import APPEND, CREATE, WRITEV
     from .sweeps.sweep import SweepReport, check_faults, check_heal_faults
+    from .translator import TranslatorStats, check_translator
 
 _MODULES = frozenset(("conformance", "linearizable", "workload"))
 _HOMES = {
@@ -104,7 +108,9 @@ _HOMES = {
     **dict.fromkeys(("failing_late", "short"), ".sweeps.injection"),
     **dict.fromkeys(("APPEND", "CREATE", "WRITEV"), ".sweeps.operations"),
     **dict.fromkeys(("SweepReport", "check_faults", "check_heal_faults"), ".sweeps.sweep"),
+    **dict.fromkeys(("TranslatorStats", "check_translator"), ".translator"),
 }
+_NEED_HYPOTHESIS = (".machine", ".model.runner", ".simulation.strategies", ".translator")
 
 __all__ = [
     "APPEND",
@@ -137,6 +143,7 @@ __all__ = [
     "Story",
     "Survived",
     "SweepReport",
+    "TranslatorStats",
     "Tree",
     "Where",
     "afr",
@@ -153,6 +160,7 @@ __all__ = [
     "check_in_mirror",
     "check_simulation",
     "check_stack",
+    "check_translator",
     "draw_delays",
     "draw_faults",
     "draw_workload",
@@ -181,7 +189,7 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> Any:
+def _load(name: str) -> Any:
     if name in _MODULES:
         return import_module(f".{name}", __name__)
     if name not in _HOMES:
@@ -200,5 +208,13 @@ def __getattr__(name: str) -> Any:
     return value
 
 
+if not TYPE_CHECKING:  # a type checker would accept every misspelt name
+    __getattr__ = _load
+
+
 def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+    """Omit the names that cannot be imported, because `help` fetches each one."""
+    names = {*globals(), *__all__}
+    if find_spec("hypothesis") is None:
+        names -= {"like_a_directory", *(name for name, home in _HOMES.items() if home in _NEED_HYPOTHESIS)}
+    return sorted(names)

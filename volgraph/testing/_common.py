@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import sysconfig
@@ -127,6 +128,25 @@ def spare(pieces: list[Piece], still: Callable[[list[Piece]], bool]) -> None:
             else:
                 at += length
         length //= 2
+
+
+# --- deliberate refusals ----------------------------------------------------------------------------------------------
+
+POLICY_ERRORS = (errno.EPERM, errno.EACCES, errno.EROFS, errno.EDQUOT, errno.EFBIG)
+
+
+def errnos_of(allowed_errors: Iterable[int]) -> frozenset[int]:
+    """Validate the argument `allowed_errors`."""
+    __tracebackhide__ = True
+    if not isinstance(allowed_errors, Iterable) or not (codes := frozenset(allowed_errors)) <= errno.errorcode.keys():
+        raise TypeError(f"allowed_errors must be a list of errnos, such as [errno.EPERM], not {allowed_errors!r}")
+    return codes
+
+
+def refusal_hints(codes: Iterable[int | None]) -> list[str]:
+    """Return a hint if some of the errnos that failed a check are typical of a policy."""
+    names = sorted({f"errno.{errno.errorcode[code]}" for code in codes if code and code in POLICY_ERRORS})
+    return [f"hint: if the refusal is deliberate, pass allowed_errors=[{', '.join(names)}]"] if names else []
 
 
 # --- building the stack under test ------------------------------------------------------------------------------------

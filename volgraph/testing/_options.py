@@ -6,6 +6,8 @@ module imports nothing of volgraph, so that the plugin loads on any system.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import NamedTuple
 
 replay = ""
@@ -28,6 +30,18 @@ class Search(NamedTuple):
     replay: str
     skipped: bool = False
     """Another search of the same test is being replayed, so this one must try nothing."""
+
+
+@contextmanager
+def nested() -> Iterator[None]:
+    """Run checks as parts of the current search: they are not counted, and get no command-line options."""
+    global replay, seed, examples, begun
+    saved = replay, seed, examples, begun
+    replay, seed, examples = "", None, None
+    try:
+        yield
+    finally:
+        replay, seed, examples, begun = saved
 
 
 def search(own_examples: int, own_seed: int, own_replay: str | None) -> Search:

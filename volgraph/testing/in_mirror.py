@@ -6,6 +6,8 @@ A scenario is a position and a list of steps, written as text so that a failure 
 
 Each step also runs on a model, a dict of paths. A step that the model does not allow is skipped, so that every subset
 of a scenario is a scenario, and shrinking can drop steps freely.
+
+`check_translator` runs scenarios in the other `positions` too, with restores where the stack has a trash or a follower.
 """
 
 from __future__ import annotations
@@ -13,15 +15,15 @@ from __future__ import annotations
 import random
 import re
 import stat
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import NamedTuple
 
 import anyio
 import attrs
 
-from volgraph.graph import Graph, Translator, children_first
-from volgraph.translators.cluster.afr import Afr
+from volgraph.graph import Graph
+from volgraph.graph.healing import HealCode
 from volgraph.volume import Volume
 
 from . import _options
@@ -30,30 +32,30 @@ from ._common import (
     CheckFailed,
     Factory,
     describe_error,
+    errnos_of,
     innermost_error,
     memory_brick,
     quiet,
+    refusal_hints,
     replay_call,
     spare,
-    stack_of,
 )
-from .payloads import excerpts, payload
+from .payloads import excerpts, mixed_payload
+from .positions import AS_REPLICA, IN_MIRROR, POSITIONS, REPLICAS, WITH_FOLLOWER, WITH_TRASH, Layout, Link, Subject
 from .restart import rebuilt
 from .runtime.loop import run
-from .runtime.network import simulated
-from .sweeps.injection import FaultInjector
+from .runtime.network import SimNetwork, simulated
+from .simulation.cluster import server_of
 
 # --- scenarios --------------------------------------------------------------------------------------------------------
 
-POSITIONS = {
-    "leg": "as replica b of a mirror, beside a plain replica a",
-    "above": "above a mirror of the replicas a and b",
-}
-REPLICAS = ("a", "b")
+SEARCHED = ("leg", "above")
+"""The positions of `check_in_mirror`, which also get random scenarios."""
 _PATH, _SIZE = r"(/[\w-]+)+", r"\d{1,7}"
 STEP = re.compile(
     rf"offline [ab]|heal|restart|(mkdir|rmdir|unlink|chmod) {_PATH}|rename {_PATH} {_PATH}"
-    rf"|(write|truncate) {_PATH} {_SIZE}|overwrite {_PATH} {_SIZE} {_SIZE}"
+    rf"|(write|truncate) {_PATH} {_SIZE}|overwrite {_PATH} {_SIZE} {_SIZE}|chmod {_PATH} [4-7][0-7][0-7]"
+    rf"|(unlink|write)-and-restore {_PATH}|lose-disks-and-restore"
 )
 
 SETUP = (
@@ -67,6 +69,15 @@ CHANGES = (
     " overwrite /doomed 4990 300; unlink /doomed; unlink /tree/sub/file; rmdir /tree/sub; rmdir /tree; rename /dir /to"
 )
 """Every kind of change to the objects of `SETUP`."""
+READ_ONLY = (
+    "write /old 9; chmod /old 444; offline b; write /large 1100000; chmod /large 444; chmod /old 644; write /old 300;"
+    " chmod /old 444"
+)
+"""The heal must copy a large file, and write to files that callers may no longer change."""
+CASE = "write /f 9; write /F 300; offline a; unlink /F"
+"""A replica must keep distinct names distinct, because the journal records the caller's spelling."""
+TRASH_RESTORES = "write /large 1100000; unlink-and-restore /large; write-and-restore /large; write-and-restore /to/file"
+OFFSITE_RESTORE = "write /large 1100000; lose-disks-and-restore"
 SIZES = (0, 1, 300, 4096, 5000, 70_000)
 
 
@@ -86,11 +97,21 @@ class Scenario(NamedTuple):
         return cls(position.strip(), steps)
 
 
-def fixed_scenarios(position: str) -> Iterator[Scenario]:
-    """Yield scenarios in which each replica misses every kind of change, with and without a restart before the heal."""
-    for replica in REPLICAS:
-        for end in ("heal", "restart; heal"):
-            yield Scenario.parse(f"{position}: {SETUP}; offline {replica}; {CHANGES}; {end}")
+def fixed_scenarios(position: str) -> Iterator[str]:
+    """Yield the steps of each fixed scenario. In a mirror, each replica misses every kind of change."""
+    if position in AS_REPLICA:
+        yield CASE
+    if position in IN_MIRROR:
+        yield READ_ONLY
+    if position in SEARCHED:
+        for replica in REPLICAS:
+            for end in ("heal", "restart; heal"):
+                yield f"{SETUP}; offline {replica}; {CHANGES}; {end}"
+    elif position in IN_MIRROR:
+        yield f"{SETUP}; offline b; {CHANGES}"
+    else:
+        restore = TRASH_RESTORES if position in WITH_TRASH else OFFSITE_RESTORE if position in WITH_FOLLOWER else ""
+        yield f"{SETUP}; {CHANGES}; {restore}"
 
 
 def random_scenario(position: str, rng: random.Random) -> Scenario:
@@ -140,6 +161,8 @@ def apply(tree: Tree, data: bytes, verb: str, path: str, *args: str) -> bool:
     item, has_parent = tree.get(path), is_directory(path.rpartition("/")[0])
     old = None if item is None else item.data
     inside = [each for each in tree if each.startswith(f"{path}/")]
+    if verb in ("write", "overwrite", "truncate") and item and not item.mode & stat.S_IWUSR:
+        return False
     if verb == "mkdir" and has_parent and item is None:
         tree[path] = Item(0o755)
     elif verb == "write" and has_parent and not is_directory(path):
@@ -152,7 +175,7 @@ def apply(tree: Tree, data: bytes, verb: str, path: str, *args: str) -> bool:
     elif verb == "truncate" and old is not None:
         tree[path] = Item(item.mode, old[: len(data)].ljust(len(data), b"\0"))
     elif verb == "chmod":
-        tree[path] = Item(item.mode ^ 0o040, old)
+        tree[path] = Item(int(args[0], 8) if args else item.mode ^ 0o040, old)
     elif (verb == "unlink" and old is not None) or (verb == "rmdir" and old is None and not inside):
         del tree[path]
     elif verb == "rename":
@@ -173,10 +196,17 @@ REST_SECONDS = 30.0
 """Virtual time for delayed work, such as a post-op or a write-behind."""
 SECONDS_MAX = 3600.0
 """The virtual time limit for one step."""
+NOTIFY_SECONDS = 1.0
+"""The time after which a client must see the change of another."""
+AGE_SECONDS = 700.0
+"""Longer than a trash's `copy-interval`."""
+RESTARTS = ("restart", "lose-disks-and-restore")
 
 
 class Violation(Exception):
     """The name of an invariant, and how it was violated."""
+
+    hints: Sequence[str] = ()
 
     def __str__(self) -> str:
         return ": ".join(self.args)
@@ -186,65 +216,130 @@ class Violation(Exception):
 class Runner:
     """Runs one scenario on a new stack."""
 
-    top: Translator
+    subject: Subject
+    layout: Layout
     seed: int
     model: Tree = attrs.field(factory=dict)
     offline: str = ""
     activity: str = ""
     """What is being done, for the report of an error."""
+    hints: list[str] = attrs.field(factory=list)
+    """The likely causes of a failure at this point."""
     outages: int = 0
     changes: int = 0
 
     async def run(self, steps: Sequence[str]) -> None:
-        """Run the steps and a last heal. Then restart, so that no cache hides what the replicas have stored."""
-        remaining = enumerate([*steps, "heal", "restart", "verify"])
-        for session in range(steps.count("restart") + 2):
-            async with self._opened(session) as volume:
+        """Run the steps and a last heal. Then restart, so that no cache hides what the bricks have stored."""
+        remaining, step = enumerate([*steps, "heal", "restart", "verify"]), "start"
+        for session in range(sum(map(steps.count, RESTARTS)) + 2):
+            async with self._opened(session, step) as volumes:
                 for number, step in remaining:
-                    if step == "restart":
-                        break
                     self.activity = step
                     with anyio.fail_after(SECONDS_MAX):
-                        await self._step(volume, number, *step.split())
+                        await self._step(volumes, number, *step.split())
+                    if step in RESTARTS:
+                        break
 
     @asynccontextmanager
-    async def _opened(self, session: int) -> AsyncIterator[Volume]:
-        self.activity = "restart" if session else "start"
+    async def _opened(self, session: int, step: str) -> AsyncIterator[list[Volume]]:
+        """Start the servers and clients, and yield each client's volume. `step` has ended the previous session."""
+        self.activity = step
+        lost = self.layout.links if step == "lose-disks-and-restore" else []
         if session:
-            self.top = rebuilt(self.top)
-        if self.offline:
-            self._link(self.offline).reachable = False
-        async with Graph(self.top, simulated(self.seed, f"session-{session}")) as graph:
-            if not await graph.up(SECONDS_MAX):
-                raise Violation("available", f"{self.top.name} does not come up: {self.top.down_reason}")
-            async with Volume(graph, umask=0o022) as volume:
-                await anyio.sleep(REST_SECONDS)
-                yield volume
-
-    def _link(self, replica: str) -> FaultInjector:
-        links = (node for node in children_first(self.top) if isinstance(node, FaultInjector))
-        return next(link for link in links if link.name == f"link-{replica}")
-
-    async def _step(self, volume: Volume, number: int, verb: str, *args: str) -> None:
-        if verb == "offline" and not self.offline:
+            new_disks = {link.child: rebuilt(self.subject.brick(), f"-of-{link.name}") for link in lost}
+            self.layout = self.layout.restarted(new_disks)
+        for link in self._links(self.offline) if self.offline else ():
+            link.reachable = False
+        network, volumes = SimNetwork(self.seed), []
+        async with AsyncExitStack() as running:
+            for host, top in self.layout.servers.items():
+                await running.enter_async_context(Graph(server_of(top), simulated(self.seed + session, host, network)))
+            for number, top in enumerate(self.layout.clients):
+                seams = simulated(self.seed, f"session-{session}-{number}", network)
+                graph = await running.enter_async_context(Graph(top, seams))
+                if not await graph.up(SECONDS_MAX):
+                    raise Violation("available", f"{top.name} does not come up: {top.down_reason}")
+                volumes.append(await running.enter_async_context(Volume(graph, umask=0o022)))
             await anyio.sleep(REST_SECONDS)
-            self.offline, self.outages = args[0], self.outages + 1
-            self._link(self.offline).go_down()
-        elif verb == "heal" and self.offline:
-            await self._compare(volume, f"while {self.offline} is offline")
-            self._link(self.offline).come_up()
-            await self._compare(volume, f"when {self.offline} has just returned")
-            await self._heal(volume, verify=False)
-            self.offline = ""
-            await self._compare(volume, "after the heal")
-        elif verb == "verify":
-            await self._compare_replicas(volume)
-            await self._heal(volume, verify=True)
-        elif verb not in ("offline", "heal"):
-            data = payload(int(args[-1]), 7 * number) if args[-1].isdigit() else b""
-            if apply(self.model, data, verb, *args):
-                self.changes += 1
-                await self._change(volume, data, verb, *args)
+            if lost:
+                with anyio.fail_after(SECONDS_MAX):
+                    await volumes[0].admin.restore()
+                    await self._compare(volumes[0], "after the restore")
+            yield volumes
+
+    def _links(self, replica: str) -> list[Link]:
+        return [link for link in self.layout.links if link.replica == replica]
+
+    async def _disconnect(self, replica: str) -> None:
+        for link in self._links(replica):
+            link.go_down()
+        if self.layout.servers:
+            await anyio.sleep(NOTIFY_SECONDS)
+
+    def _reconnect(self, replica: str) -> None:
+        for link in self._links(replica):
+            link.come_up()
+
+    async def _step(self, volumes: Sequence[Volume], number: int, verb: str, *args: str) -> None:
+        volume = volumes[self.changes % len(volumes)]
+        match verb:
+            case "offline" if not self.offline:
+                await anyio.sleep(REST_SECONDS)
+                self.offline, self.outages = args[0], self.outages + 1
+                await self._disconnect(self.offline)
+            case "heal" if self.offline:
+                await self._compare(volume, f"while {self.offline} is offline")
+                self._reconnect(self.offline)
+                await self._compare(volume, f"when {self.offline} has just returned")
+                await self._heal(volume, verify=False)
+                self.offline = ""
+                await self._compare(volume, "after the heal")
+            case "restart" if not self.outages:
+                await self._compare(volume, "after the changes")
+                self.hints = ["hint: a restart constructs every node again, so pass its storage or key as an argument"]
+            case "offline" | "heal" | "restart":
+                pass
+            case "verify":
+                await self._compare_stored(volume)
+                await self._heal(volume, verify=True)
+            case "lose-disks-and-restore":
+                await self._heal(volume, verify=False)  # updates the off-site copy
+            case "unlink-and-restore" | "write-and-restore":
+                await self._restore_from_trash(volume, verb.removesuffix("-and-restore"), args[0])
+            case _:
+                data = mixed_payload(int(args[-1]), 7 * number) if args[-1].isdigit() else b""
+                others = [each for each in volumes if each is not volume]
+                paths = [path for path in args if path.startswith("/")]
+                await self._compare_paths(others, paths, f"before {verb}")
+                await self._attempt(volume, data, verb, *args)
+                await self._compare_paths(others, paths, f"after {verb}")
+
+    async def _attempt(self, volume: Volume, data: bytes, verb: str, path: str, *args: str) -> bool:
+        """Make a change in the model and the volume. Return False if either refuses it."""
+        before, self.activity = dict(self.model), " ".join([verb, path, *args])
+        if not apply(self.model, data, verb, path, *args):
+            return False
+        try:
+            await self._change(volume, data, verb, path, *args)
+        except OSError as error:
+            if error.errno not in self.subject.allowed_errors:
+                self.hints = refusal_hints([error.errno])
+                raise
+            self.model = before
+            if verb in ("write", "overwrite") and (item := await read_item(volume, path)):  # it may be half done
+                self.model[path] = item
+            return False
+        self.changes += 1
+        return True
+
+    async def _restore_from_trash(self, volume: Volume, verb: str, path: str) -> None:
+        item = self.model.get(path)
+        await anyio.sleep(AGE_SECONDS)
+        if item and item.data and await self._attempt(volume, b"new", verb, path):
+            self.activity = f"restoring {path} from the trash"
+            await volume.restore_trash(path)
+            self.model[path] = item
+            compare_item(path, await read_item(volume, path), item, "after the restore")
 
     async def _change(self, volume: Volume, data: bytes, verb: str, path: str, *args: str) -> None:
         if verb == "write":
@@ -264,29 +359,64 @@ class Runner:
         self.activity = "heal --verify" if verify else "heal"
         report = await volume.heal(verify=verify)
         if not report.clean:
+            if any(item.code is HealCode.UNSUPPORTED for item in report.failed):
+                self.hints = ["hint: implement Healable, or set is_mirror = False if the children are not replicas"]
+            elif self.subject.allowed_errors:
+                self.hints = ["hint: a replica must not refuse the changes of a heal, for which call.internal is true"]
             raise Violation("heal-converges", f"{self.activity} left {report!r}: {report.items[-1]}")
 
-    async def _compare_replicas(self, volume: Volume) -> None:
-        for replica, other in (REPLICAS, REPLICAS[::-1]):
-            self._link(other).go_down()
-            await self._compare(volume, f"on replica {replica} alone, after the heal and a restart")
-            self._link(other).come_up()
-            await anyio.sleep(REST_SECONDS)
+    async def _compare_stored(self, volume: Volume) -> None:
+        if not self._links(REPLICAS[0]):
+            await self._compare(volume, "after a restart")
+        else:
+            for replica, other in (REPLICAS, REPLICAS[::-1]):
+                await self._disconnect(other)
+                await self._compare(volume, f"on replica {replica} alone, after the heal and a restart")
+                self._reconnect(other)
+                await anyio.sleep(REST_SECONDS)
+        self.hints = []
+
+    async def _compare_paths(self, others: Sequence[Volume], paths: Sequence[str], when: str) -> None:
+        """Check what the other clients see at these paths, and in their directories."""
+        for volume in others:
+            await anyio.sleep(NOTIFY_SECONDS)
+            self.activity = f"reading in the other client {when}"
+            for path in paths:
+                compare_item(path, await read_item(volume, path), self.model.get(path), f"in the other client {when}")
+                directory, _, name = path.rpartition("/")
+                has_parent = not directory or directory in self.model
+                if has_parent and (name in await volume.listdir(directory or "/")) != (path in self.model):
+                    raise Violation("no-stale-reads", f"the other client's listing is wrong about {path} {when}")
 
     async def _compare(self, volume: Volume, when: str) -> None:
         self.activity = f"reading {when}"
         found = await read_tree(volume)
-        if extra := found.keys() - self.model.keys():
-            raise Violation("no-resurrection", f"{min(extra)} exists {when}, and should not")
-        for path, expected in sorted(self.model.items()):
-            if path not in found:
-                raise Violation("acked-writes-kept", f"{path} is missing {when}")
-            mode, data = found[path]
-            if data != expected.data:
-                shown = ", not ".join(excerpts(data or b"", expected.data or b""))
-                raise Violation("no-stale-reads", f"{path} has {shown}, {when}")
-            if mode != expected.mode:
-                raise Violation("no-stale-reads", f"{path} has mode {mode:o}, not {expected.mode:o}, {when}")
+        for path in (*sorted(found.keys() - self.model.keys()), *sorted(self.model)):
+            compare_item(path, found.get(path), self.model.get(path), when)
+
+
+def compare_item(path: str, found: Item | None, expected: Item | None, when: str) -> None:
+    if found == expected:
+        return
+    if expected is None:
+        raise Violation("no-resurrection", f"{path} exists {when}, and should not")
+    if found is None:
+        raise Violation("acked-writes-kept", f"{path} is missing {when}")
+    if found.data != expected.data:
+        shown = ", not ".join(excerpts(found.data or b"", expected.data or b""))
+        raise Violation("no-stale-reads", f"{path} has {shown}, {when}")
+    raise Violation("no-stale-reads", f"{path} has mode {found.mode:o}, not {expected.mode:o}, {when}")
+
+
+async def read_item(volume: Volume, path: str) -> Item | None:
+    try:
+        st = await volume.lstat(path)
+    except FileNotFoundError:
+        return None
+    data = None if stat.S_ISDIR(st.st_mode) else await volume.read_bytes(path)
+    if data is not None and len(data) != st.st_size:
+        raise Violation("no-stale-reads", f"{path} has {len(data)} bytes, and stat reports {st.st_size}")
+    return Item(stat.S_IMODE(st.st_mode), data)
 
 
 async def read_tree(volume: Volume, directory: str = "") -> Tree:
@@ -295,13 +425,11 @@ async def read_tree(volume: Volume, directory: str = "") -> Tree:
     for name in await volume.listdir(directory or "/"):
         if (path := f"{directory}/{name}").startswith("/."):
             continue
-        st = await volume.lstat(path)
-        data = None if stat.S_ISDIR(st.st_mode) else await volume.read_bytes(path)
-        tree[path] = Item(stat.S_IMODE(st.st_mode), data)
-        if data is None:
+        if (item := await read_item(volume, path)) is None:
+            raise Violation("no-stale-reads", f"{path} is listed, but does not exist")
+        tree[path] = item
+        if item.data is None:
             tree |= await read_tree(volume, path)
-        elif len(data) != st.st_size:
-            raise Violation("no-stale-reads", f"{path} has {len(data)} bytes, and stat reports {st.st_size}")
     return tree
 
 
@@ -324,7 +452,8 @@ def check_in_mirror(
     factory: Factory | None = None,
     *,
     brick: Brick = memory_brick,
-    positions: Collection[str] = tuple(POSITIONS),
+    positions: Collection[str] = SEARCHED,
+    allowed_errors: Iterable[int] = (),
     examples: int = 10,
     seed: int = 0,
     replay: str | None = None,
@@ -338,29 +467,38 @@ def check_in_mirror(
 
     - `brick` returns an empty brick for each replica. To check a storage backend, pass only this.
     - `positions` holds `"leg"`, `"above"` or both.
-    - `examples` is the number of random scenarios per position. Four fixed ones run first.
+    - `allowed_errors` holds the errnos of deliberate refusals. With any, the translator is on both legs.
+    - `examples` is the number of random scenarios per position. The fixed ones run first.
 
     Scenarios run on virtual time. A restart constructs every node again with the same arguments. Entries in the root
     whose names start with a dot are ignored.
     """
     __tracebackhide__ = True
-    if isinstance(positions, str) or not positions or not POSITIONS.keys() >= set(positions):
+    if isinstance(positions, str) or not positions or not set(positions) <= set(SEARCHED):
         raise ValueError(f"positions={positions!r}: choose ['leg'], ['above'] or both")
-    search, stats = _options.search(examples, seed, replay), MirrorStats()
+    subject = Subject(factory, brick, allowed_errors=errnos_of(allowed_errors))
+    return run_scenarios(subject, positions if factory else ["leg"], _options.search(examples, seed, replay))
+
+
+def run_scenarios(subject: Subject, positions: Collection[str], search: _options.Search) -> MirrorStats:
+    """Implement `check_in_mirror`, for any of `POSITIONS`."""
+    __tracebackhide__ = True
+    stats = MirrorStats()
 
     def attempt(scenario: Scenario) -> Violation | None:
-        runner = Runner(_stack(factory, brick, scenario.position), search.seed)
-        violation = _run(runner, scenario)
+        runner = Runner(subject, POSITIONS[scenario.position].layout(subject), search.seed)
+        if violation := _run(runner, scenario):
+            violation.hints = runner.hints
         stats.scenarios += 1
         stats.outages += runner.outages
         stats.changes += runner.changes
         return violation
 
-    for scenario in () if search.skipped else _scenarios(search, positions if factory else ["leg"]):
+    for scenario in () if search.skipped else _scenarios(search, positions):
         if violation := attempt(scenario):
             if not search.replay:
                 scenario, violation = _shrink(scenario, violation, attempt)
-            raise _failure(scenario, violation, search.seed) from violation.__cause__
+            raise _failure(subject, scenario, violation, search.seed) from violation.__cause__
     return stats
 
 
@@ -369,18 +507,9 @@ def _scenarios(search: _options.Search, positions: Collection[str]) -> Iterator[
         yield Scenario.parse(search.replay)
         return
     for position in positions:
-        yield from fixed_scenarios(position)
-        for number in range(search.examples):
+        yield from (Scenario.parse(f"{position}: {steps}") for steps in fixed_scenarios(position))
+        for number in range(search.examples if position in SEARCHED else 0):
             yield random_scenario(position, random.Random(f"{search.seed}/{position}/{number}"))
-
-
-def _stack(factory: Factory | None, brick: Brick, position: str) -> Translator:
-    """Build the mirror. Outages happen below the translator, so that it has to pass them on."""
-    __tracebackhide__ = True
-    a, b = (FaultInjector(f"link-{replica}", [rebuilt(stack_of(None, brick), f"-{replica}")]) for replica in REPLICAS)
-    if position == "leg":
-        return Afr("test-mirror", [a, stack_of(factory, lambda: b)])
-    return stack_of(factory, lambda: Afr("test-mirror", [a, b]))
 
 
 def _run(runner: Runner, scenario: Scenario) -> Violation | None:
@@ -421,11 +550,10 @@ def _shrink(
     return best
 
 
-def _failure(scenario: Scenario, violation: Violation, seed: int) -> CheckFailed:
-    lines = [str(violation), f"with the translator {POSITIONS[scenario.position]}:"]
-    lines += [f"  {step}" for step in (*scenario.steps, "(heal, restart, and read each replica)")]
-    if any(step.startswith("offline") for step in scenario.steps):
-        lines.append("hint: run check_conformance first, which tests what afr requires of a child")
-    else:
-        lines.append("hint: a restart constructs every node again, so pass its storage or key as an argument")
+def _failure(subject: Subject, scenario: Scenario, violation: Violation, seed: int) -> CheckFailed:
+    on_both = scenario.position == "leg" and subject.allowed_errors
+    where = "on the replicas a and b of a mirror" if on_both else POSITIONS[scenario.position].description
+    end = "(heal, restart, and read each replica)" if scenario.position in IN_MIRROR else "(restart, and read)"
+    lines = [str(violation), f"with the translator {where}:", *(f"  {step}" for step in (*scenario.steps, end))]
+    lines += violation.hints
     return CheckFailed("\n".join(lines), str(scenario), replay_call("check_in_mirror", str(scenario), seed))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 ALPHABET = bytes(range(256))
 PERIOD = ALPHABET + b"\xff"
 """The cycle of a payload. Its length is prime, so that data from the wrong page or block differs."""
@@ -11,6 +13,12 @@ def payload(size: int, start: int = 0) -> bytes:
     """Return `size` bytes that cycle through all 256 byte values, from the `start`-th one."""
     start %= len(PERIOD)
     return (PERIOD * ((start + size) // len(PERIOD) + 1))[start : start + size]
+
+
+def mixed_payload(size: int, seed: int = 0) -> bytes:
+    """Return `size` bytes: a `payload`, which compresses well, and then a random half, which does not."""
+    regular = min(size, max(len(ALPHABET), size // 2))
+    return payload(regular, seed) + Random(seed).randbytes(size - regular)
 
 
 def as_source(value: object) -> str:

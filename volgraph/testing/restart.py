@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from volgraph.graph import Translator, children_first
 from volgraph.translators.storage.memory import Memory
 
 
-def rebuilt(top: Translator, suffix: str = "") -> Translator:
+def rebuilt(top: Translator, suffix: str = "", replaced: Mapping[Translator, Translator] | None = None) -> Translator:
     """Return a new stack in which every node is constructed with its original arguments.
 
     What an argument refers to, such as a directory or a dict, therefore survives, and all other state is lost. A
-    `Memory` keeps its store, which stands for a disk. `suffix` is appended to every name.
+    `Memory` keeps its store, which stands for a disk. `suffix` is appended to every name. `replaced` maps nodes
+    to those that take their places.
     """
-    new: dict[Translator, Translator] = {}
+    new: dict[Translator, Translator] = dict(replaced or {})
 
     def argument(node: Translator, value: Any) -> Any:
         if isinstance(value, Translator):
-            return new.get(value, value)
+            return new[value] if value in new else rebuilt(value, suffix)  # an off-site target is not below its node
         if isinstance(value, Iterator):  # a generator of children, which is exhausted
             value = node.children
         if isinstance(value, list | tuple) and any(isinstance(each, Translator) for each in value):
@@ -27,6 +28,8 @@ def rebuilt(top: Translator, suffix: str = "") -> Translator:
         return value
 
     for node in children_first(top):
+        if node in new:
+            continue
         args, kwargs = vars(node)["_made_with"]
         args, kwargs = [argument(node, each) for each in args], {key: argument(node, kwargs[key]) for key in kwargs}
         if suffix and "name" in kwargs:

@@ -21,6 +21,7 @@ from .contents import contents, drift, failures, sizes
 from .entries import directories, names
 from .features import fast_paths
 from .harness import Contract
+from .integrity import freshness, scale, stores
 from .locks import locks
 from .permissions import permissions
 from .replicas import errnos, journal
@@ -41,6 +42,9 @@ CHAPTERS = (
     fast_paths,
     journal,
     errnos,
+    scale,
+    freshness,
+    stores,
 )
 
 

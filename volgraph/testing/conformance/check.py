@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -19,7 +20,7 @@ from volgraph.graph.class_checks import misspelt_fops
 from volgraph.graph.features import fast_paths
 
 from .. import _options
-from .._common import Brick, CheckFailed, Factory, memory_brick, quiet, replay_call, stack_of
+from .._common import Brick, CheckFailed, Factory, errnos_of, memory_brick, quiet, refusal_hints, replay_call, stack_of
 from .catalog import contracts
 from .harness import LARGE, Broken, Contract, FopBench, NotApplicable, has_cluster
 
@@ -90,6 +91,7 @@ def check_conformance(
     only: Iterable[Contract] | None = None,
     without: Mapping[str, str] = NO_CONTRACTS,
     disable: Iterable[str] | str = (),
+    allowed_errors: Iterable[int] = (),
     examples: int = ORDERS,
     seed: int = 0,
     replay: str | None = None,
@@ -107,6 +109,7 @@ def check_conformance(
     - `without` maps the names of contracts to skip to the reasons. A translator class can declare the same mapping as
       its attribute `changed_contracts`.
     - `disable` names the features to turn off on every node, or is `all`.
+    - `allowed_errors` holds the errnos of deliberate refusals. A contract that meets one does not apply.
     - `examples` is the number of interleavings for each contract with concurrent callers, and `seed` selects them.
     - `replay` holds the names of contracts, separated by commas.
     """
@@ -114,7 +117,7 @@ def check_conformance(
     search = _options.search(examples, seed, replay)
     if search.skipped:
         return ConformanceStats(0, NO_CONTRACTS)
-    return run_contracts(factory, brick, backend, only, without, disable, search)
+    return run_contracts(factory, brick, backend, only, without, disable, search, allowed=errnos_of(allowed_errors))
 
 
 def run_contracts(
@@ -126,6 +129,7 @@ def run_contracts(
     disable: Iterable[str] | str,
     search: _options.Search,
     large: bytes = LARGE,
+    allowed: Collection[int] = (),
 ) -> ConformanceStats:
     """Implement `check_conformance`. `large` is the contents for a large file."""
     __tracebackhide__ = True
@@ -161,16 +165,30 @@ def run_contracts(
             except NotApplicable as reason:
                 inapplicable[contract.name] = str(reason)
             except Exception as error:
-                violated[contract.name] = error
+                if (code := _errno_behind(error)) in allowed:
+                    inapplicable[contract.name] = f"the stack refuses a step with {errno.errorcode[code]}"
+                else:
+                    violated[contract.name] = error
 
     with _same_orders_each_time(backend), quiet():
         anyio.run(test_all, backend=backend)
     tested = len(chosen) - len(inapplicable)
     if violated:
         lines = [f"{len(violated)} of {tested} contracts are violated:", *_by_error(violated), *_reasons(skipped)]
+        lines += refusal_hints(map(_errno_behind, violated.values()))
         replay = ",".join(list(violated)[:REPLAYED_MAX])
         raise CheckFailed("\n".join([*lines, *misspelt]), replay, replay_call("check_conformance", replay, search.seed))
     return ConformanceStats(tested, skipped, misspelt, inapplicable)
+
+
+def _errno_behind(error: BaseException | None) -> int:
+    """Return the errno of the failed fop that ended a contract, or 0."""
+    if isinstance(error, ExceptionGroup):
+        codes = {*map(_errno_behind, error.exceptions)}
+        return codes.pop() if len(codes) == 1 else 0
+    if isinstance(error, Broken):
+        return _errno_behind(error.__cause__)
+    return (error.errno or 0) if isinstance(error, OSError) else 0
 
 
 def _reordering(brick: Brick, seed: int) -> Translator:

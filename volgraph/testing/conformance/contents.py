@@ -149,8 +149,8 @@ async def reading_at_the_end_answers_nothing_and_says_so(bench: FopBench) -> Non
     for offset in (10, 11, FAR):
         reply = await bench.top.readv(bench.call(), fd, 10, offset)
         same((bytes(reply.data), reply.end), (b"", True), f"data and end at {offset}")
-    same((await bench.top.readv(bench.call(), fd, 100, 0)).end, True, "end, reading across it")
-    same((await bench.top.readv(bench.call(), fd, 5, 0)).end, False, "end, reading before it")
+    holds((await bench.top.readv(bench.call(), fd, 100, 0)).end, "a read across the end of the file does not set `end`")
+    holds(not (await bench.top.readv(bench.call(), fd, 5, 0)).end, "a read of 5 of 10 bytes sets `end`")
 
 
 @contents()
@@ -323,12 +323,12 @@ async def discard_and_zerofill_leave_zeros(bench: FopBench) -> None:
     await write_in_full(bench.top, bench.call(), fd, data, 0)
     await bench.top.discard(bench.call(), fd, 1000, 10_000)
     wanted = data[:1000] + bytes(10_000) + data[11_000:]
-    same(await read(bench, fd) == wanted, True, "contents after discard")
+    same(await read(bench, fd), wanted, "contents after discard")
     await bench.top.discard(bench.call(), fd, 19_990, 1000)
     same((await bench.top.fstat(bench.call(), fd)).iatt.size, 20_000, "size after a discard across the end")
     await bench.top.zerofill(bench.call(), fd, 19_000, 2000)
     wanted = wanted[:19_000] + bytes(2000)
-    same(await read(bench, fd) == wanted, True, "contents after zerofill")
+    same(await read(bench, fd), wanted, "contents after zerofill")
 
 
 @sizes(optional=True)

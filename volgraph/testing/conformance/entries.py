@@ -53,7 +53,7 @@ ODD_NAMES = (
 async def the_root_is_a_directory_with_the_root_gfid(bench: FopBench) -> None:
     iatt = (await bench.top.lookup(bench.call(), ROOT_LOC)).iatt
     same(iatt.gfid, ROOT_GFID, "gfid of the root")
-    same(iatt.is_dir, True, "the root is a directory")
+    holds(iatt.is_dir, f"the root has mode {iatt.mode:o}, which is not that of a directory")
 
 
 @names()

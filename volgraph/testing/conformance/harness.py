@@ -49,7 +49,7 @@ from volgraph.graph.translator import FopTable, is_exclusive
 from volgraph.graph.types import Buffer
 
 from .._common import innermost, line_of
-from ..payloads import payload
+from ..payloads import excerpts, mixed_payload
 from ..restart import rebuilt
 
 # --- disk fault injection ---------------------------------------------------------------------------------------------
@@ -59,7 +59,8 @@ Fop = Callable[..., Awaitable[Any]]
 Fault = Callable[..., Awaitable[Any]]
 """A replacement for a brick's fop. It is called with the original fop, followed by that fop's arguments."""
 
-FOPS_THAT_FAIL = ("lookup", "readv", "writev", "fsync", "readdir", "readdirp")
+DATA_FOPS = ("writev", "truncate", "ftruncate", "fallocate", "discard", "zerofill", "copy_file_range")
+FOPS_THAT_FAIL = ("lookup", "readv", "fsync", "readdir", "readdirp", *DATA_FOPS)
 PATIENCE_SECONDS = 0.5
 """How long a fault lasts at most. The limit is for translators that retry or wait for their bricks to recover."""
 AT_ONCE = 1024
@@ -85,6 +86,12 @@ class Refusal:
 def half_written(writev: Fop, call: Call, fd: Fd, data: Buffer, *args: Any, **kwargs: Any) -> Awaitable[Any]:
     """A fault that turns a large write into a short write, which returns the correct count."""
     return writev(call, fd, data[: max(AT_ONCE, len(data) // 2)], *args, **kwargs)
+
+
+async def reply_lost(fop: Fop, *args: Any, **kwargs: Any) -> None:
+    """A fault that applies the fop, and then fails with ENOTCONN."""
+    await fop(*args, **kwargs)
+    await Refusal(errno.ENOTCONN)()
 
 
 class FailingDisks:
@@ -138,7 +145,7 @@ EVENT_SECONDS = 10.0
 """How long a node may take to report that its children are down or up."""
 SHOWN_MAX = 200
 """The maximum length of a value in a report."""
-LARGE = payload(300_001)
+LARGE = mixed_payload(300_001)
 LARGE_UPPER_CASE = LARGE.upper()
 """The default for `Contract.prove`, which has always accepted a translator that upper-cases what it reads."""
 
@@ -152,8 +159,11 @@ class NotApplicable(Exception):
 
 
 def same(found: object, wanted: object, what: str) -> None:
-    if found != wanted:
-        raise Broken(f"{what}: found {_brief(found)}, expected {_brief(wanted)}")
+    if found == wanted:
+        return
+    if isinstance(found, bytes) and isinstance(wanted, bytes) and max(len(found), len(wanted)) > SHOWN_MAX:
+        raise Broken(f"{what}: found {', expected '.join(excerpts(found, wanted))}")
+    raise Broken(f"{what}: found {_brief(found)}, expected {_brief(wanted)}")
 
 
 def _brief(value: object) -> str:

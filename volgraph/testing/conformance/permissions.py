@@ -11,7 +11,7 @@ from functools import wraps
 from volgraph.graph import NOW_NS, ROOT_GFID, Call, Capability, Gfid, Iatt, Loc, NewAttributes
 from volgraph.translators.storage import permissions as acls
 
-from .harness import Chapter, FopBench, Run, at, holds, same
+from .harness import Broken, Chapter, FopBench, Run, at, holds, same
 
 permissions = Chapter()
 
@@ -62,15 +62,19 @@ async def given(bench: FopBench, gfid: Gfid, mode: int) -> None:
     await bench.top.setattr(bench.call(), Loc(gfid), NewAttributes(mode=mode))
 
 
-async def opens(bench: FopBench, person: Call, gfid: Gfid, flags: int) -> bool:
+OPENED, REFUSED = "success", "EACCES"
+
+
+async def opens(bench: FopBench, person: Call, gfid: Gfid, flags: int) -> str:
     fd = bench.new_fd(gfid, flags)
     try:
         await bench.top.open(person, Loc(gfid), flags, fd)
     except PermissionError as error:
-        same(errno.errorcode[error.errno or 0], "EACCES", "refused with")
-        return False
+        if error.errno != errno.EACCES:
+            raise Broken(f"open: {error!r}, expected EACCES or success") from error
+        return REFUSED
     bench.close(fd)
-    return True
+    return OPENED
 
 
 async def iatt_of(bench: FopBench, gfid: Gfid) -> Iatt:
@@ -83,10 +87,12 @@ async def a_file_opens_for_those_whom_its_mode_lets(bench: FopBench) -> None:
     gfid = await owned(bench, 0o640)
     for flags, allowed in ((os.O_RDONLY, (OWNER, MEMBER)), (os.O_WRONLY, (OWNER,)), (os.O_RDWR, (OWNER,))):
         for person in PEOPLE:
-            same(await opens(bench, person, gfid, flags), person in allowed, f"uid {person.uid}, flags {flags}")
+            expected = OPENED if person in allowed else REFUSED
+            same(await opens(bench, person, gfid, flags), expected, f"open by uid {person.uid}, flags {flags}")
     await given(bench, gfid, 0o066)
-    same([await opens(bench, person, gfid, os.O_RDWR) for person in PEOPLE], [False, True, True], "mode 0066")
-    holds(not await opens(bench, OWNER, gfid, os.O_RDONLY | os.O_TRUNC), "emptied by one who may not write")
+    found = [await opens(bench, person, gfid, os.O_RDWR) for person in PEOPLE]
+    same(found, [REFUSED, OPENED, OPENED], "open of mode 0066 by the owner, the group and others")
+    same(await opens(bench, OWNER, gfid, os.O_RDONLY | os.O_TRUNC), REFUSED, "O_TRUNC without write permission")
 
 
 @permissions()
@@ -114,7 +120,7 @@ async def what_was_opened_stays_open_when_the_mode_changes(bench: FopBench) -> N
     await bench.top.writev(STRANGER, fd, b"C", 0)
     await bench.top.ftruncate(STRANGER, fd, 4)
     same(bytes((await bench.top.readv(STRANGER, fd, 10, 0)).data), b"CONT", "what is read")
-    same(await opens(bench, STRANGER, gfid, os.O_RDONLY), False, "opened once more")
+    same(await opens(bench, STRANGER, gfid, os.O_RDONLY), REFUSED, "opened once more")
 
 
 @permissions()
@@ -124,7 +130,7 @@ async def a_read_only_file_is_written_by_whoever_makes_it(bench: FopBench) -> No
     made = await bench.top.create(by(bench, OWNER), at(ROOT_GFID, b"f"), os.O_RDWR | os.O_EXCL, 0o444, 0, fd)
     fd.gfid = made.iatt.gfid
     same((await bench.top.writev(OWNER, fd, b"ONCE", 0)).count, 4, "bytes written")
-    same(await opens(bench, OWNER, fd.gfid, os.O_WRONLY), False, "opened again to write")
+    same(await opens(bench, OWNER, fd.gfid, os.O_WRONLY), REFUSED, "opened again to write")
 
 
 @permissions()
@@ -248,12 +254,12 @@ async def an_access_control_list_lets_in_whom_it_names(bench: FopBench) -> None:
     value = acls.packed([acls.AclEntry(*name) for name in names])
     await bench.refuses(errno.EPERM, bench.top.setxattr, STRANGER, Loc(gfid), {acls.ACCESS: value})
     await bench.top.setxattr(OWNER, Loc(gfid), {acls.ACCESS: value})
-    same(await opens(bench, STRANGER, gfid, os.O_RDONLY), True, "read by the one named")
-    same(await opens(bench, STRANGER, gfid, os.O_RDWR), False, "written by the one named")
-    same(await opens(bench, MEMBER, gfid, os.O_RDONLY), False, "read by the group")
+    same(await opens(bench, STRANGER, gfid, os.O_RDONLY), OPENED, "read by the one named")
+    same(await opens(bench, STRANGER, gfid, os.O_RDWR), REFUSED, "written by the one named")
+    same(await opens(bench, MEMBER, gfid, os.O_RDONLY), REFUSED, "read by the group")
     same((await iatt_of(bench, gfid)).mode & 0o777, 0o660, "the mode that goes with the list")
     await bench.top.setattr(OWNER, Loc(gfid), NewAttributes(mode=0o600))
-    same(await opens(bench, STRANGER, gfid, os.O_RDONLY), False, "read after the mask was taken away")
+    same(await opens(bench, STRANGER, gfid, os.O_RDONLY), REFUSED, "read after the mask was taken away")
 
 
 @permissions()
@@ -265,7 +271,7 @@ async def a_default_list_takes_the_place_of_the_umask(bench: FopBench) -> None:
     await bench.top.setxattr(OWNER, Loc(folder), {acls.DEFAULT: value})
     file = (await bench.top.mknod(by(bench, OWNER), at(folder, b"f"), 0o666, 0, 0o077)).iatt
     same(file.mode & 0o777, 0o660, "the mode of a new file")
-    same(await opens(bench, STRANGER, file.gfid, os.O_RDWR), True, "written by the one named")
+    same(await opens(bench, STRANGER, file.gfid, os.O_RDWR), OPENED, "written by the one named")
     below = (await bench.top.mkdir(by(bench, OWNER), at(folder, b"d"), 0o777, 0o077)).iatt
     same(below.mode & 0o777, 0o770, "the mode of a new directory")
 
@@ -275,7 +281,7 @@ async def a_default_list_takes_the_place_of_the_umask(bench: FopBench) -> None:
 async def calls_of_the_system_itself_are_not_refused(bench: FopBench) -> None:
     gfid = await owned(bench, 0)
     healer = Call(STRANGER.uid, STRANGER.gid, pid=-6)
-    same(await opens(bench, healer, gfid, os.O_RDWR), True, "opened")
+    same(await opens(bench, healer, gfid, os.O_RDWR), OPENED, "opened")
     await bench.top.setattr(healer, Loc(gfid), NewAttributes(mode=0o600, uid=0))
 
 

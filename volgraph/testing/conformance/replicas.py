@@ -44,7 +44,7 @@ from volgraph.translators.common.missed_changes import (
 )
 
 from .contents import read
-from .harness import Broken, Chapter, Fop, FopBench, NotApplicable, Refusal, at, holds, keeps_journal, same
+from .harness import Broken, Chapter, FopBench, NotApplicable, Refusal, at, holds, keeps_journal, reply_lost, same
 from .xattrs import ADD, MARK, array, stored
 
 # --- the journal ------------------------------------------------------------------------------------------------------
@@ -240,10 +240,6 @@ async def an_unreachable_brick_is_enotconn(bench: FopBench) -> None:
 @errnos()
 async def a_lost_reply_is_an_unknown_outcome(bench: FopBench) -> None:
     """After any other error, a mirror assumes that the replica has not changed."""
-
-    async def reply_lost(fop: Fop, *args: Any, **kwargs: Any) -> None:
-        await fop(*args, **kwargs)
-        await Refusal(errno.ENOTCONN)()
 
     async def write() -> None:
         await bench.top.writev(bench.call(), fd, b"DATA", 0)

@@ -35,7 +35,7 @@ class Seen:
     gid: int
     rdev: int
     size: int | None
-    mtime_ns: int | None
+    mtime_ns: int | None = attrs.field(repr=lambda mtime: "now" if mtime is None else str(mtime))
 
 
 def seen(st: os.stat_result, root: bool = False) -> Seen:

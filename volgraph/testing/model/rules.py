@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 
 import attrs
 
+from .._common import refusal_hints
 from ..payloads import PERIOD, as_source, excerpts, payload
 from .reference import SEEKS, PlainDirectory, Seen
 from .steps import OPERATIONS, Step
@@ -27,6 +28,8 @@ The stack may fail with EOPNOTSUPP (for `seek`, this is meant for SEEK_DATA and 
 between two of its parts.
 """
 REFUSALS = (errno.EOPNOTSUPP, errno.EXDEV)
+NOT_ATOMIC = ("write_bytes", "write", "pwrite", "makedirs")
+"""Operations of several fops, which a deliberate refusal may leave half done."""
 SHOWN_MAX = 200
 """If two contents together need more characters than this, only their first difference is shown."""
 RUNS_SHOWN = 4
@@ -136,13 +139,22 @@ def judge(step: Step, plain: Outcome, stack: Outcome) -> None:
     found, expected = str(stack), str(plain)
     if isinstance(stack.value, bytes) and isinstance(plain.value, bytes) and len(found + expected) > SHOWN_MAX:
         found, expected = excerpts(stack.value, plain.value)
-    raise Differs(f"{shown(step)}: the stack returned {found}, a directory {expected}")
+    difference = f"{shown(step)}: the stack returned {found}, a directory {expected}"
+    raise Differs("\n".join([difference, *refusal_hints([stack.code])]))
 
 
 def _fits(allowed: Allowed, step: Step, plain: int, stack: int) -> bool:
     return (
         (not allowed.operations or step[0] in allowed.operations) and plain in allowed.plain and stack in allowed.stack
     )
+
+
+def optional_mtime(step: Step, directory: PlainDirectory) -> int | None:
+    """Return a file's mtime if the step may either keep or update it, as a hole punched beyond the end does."""
+    if step[0] != "punch" or step[1] not in directory.files:
+        return None
+    st = os.fstat(directory.fd(step[1]))
+    return st.st_mtime_ns if step[2] >= st.st_size else None
 
 
 def judge_sought(step: Step, plain: Outcome, stack: Outcome, directory: PlainDirectory) -> None:

@@ -31,10 +31,23 @@ from volgraph.vfs.resolver import components
 from volgraph.volume import Volume
 
 from .. import _options
-from .._common import Brick, CheckFailed, Factory, memory_brick, stack_of
+from .._common import Brick, CheckFailed, Factory, errnos_of, memory_brick, stack_of
 from ..payloads import payload
 from .reference import SEEKS, PlainDirectory
-from .rules import OPTIONAL, REFUSALS, Differs, Entries, LeftOut, Outcome, judge, judge_listings, judge_sought, shown
+from .rules import (
+    NOT_ATOMIC,
+    OPTIONAL,
+    REFUSALS,
+    Differs,
+    Entries,
+    LeftOut,
+    Outcome,
+    judge,
+    judge_listings,
+    judge_sought,
+    optional_mtime,
+    shown,
+)
 from .steps import (
     MODES,
     NEEDS_A_FILE,
@@ -62,7 +75,7 @@ class Tally:
     steps: Counter[str] = attrs.field(factory=Counter)
     done: Counter[str] = attrs.field(factory=Counter)
     refused: Counter[str] = attrs.field(factory=Counter)
-    """Optional operations that the stack rejected with EOPNOTSUPP or EXDEV."""
+    """Operations that the stack rejected with an allowed errno or, if they are optional, with EOPNOTSUPP or EXDEV."""
     left_out: Mapping[str, str] = attrs.field(factory=dict)
     """What the caller excluded, and why."""
 
@@ -76,6 +89,10 @@ class Tally:
         return "\n".join([text, *(f"skipped {what}: {why}" for what, why in self.left_out.items())])
 
 
+class HalfDone(Exception):
+    """The stack refused a step after applying a part of it, so the sequence cannot continue."""
+
+
 @attrs.define(eq=False)
 class Machine:
     """Runs each step on both sides and compares the outcomes."""
@@ -84,6 +101,7 @@ class Machine:
     stack: StackedDirectory
     tally: Tally
     left_out: LeftOut
+    allowed_errors: frozenset[int] = frozenset()
     history: list[Step] = attrs.field(factory=list)
     possible: list[str] = attrs.field(factory=list)
     owner_counts: bool = True
@@ -116,8 +134,16 @@ class Machine:
         except PermissionError:
             return True
         finally:
-            await volume.unlink("/probe")
+            await self._remove_probe(volume)
         return False
+
+    async def _remove_probe(self, volume: Volume) -> None:
+        try:
+            await volume.unlink("/probe")
+        except OSError as error:
+            if error.errno not in self.allowed_errors:
+                raise
+            os.close(os.open(self.plain.at(b"probe"), os.O_CREAT, 0))
 
     def scene(self, plan: Plan) -> Callable[[], Scene]:
         names, root = plan.names, os.geteuid() == 0
@@ -149,7 +175,13 @@ class Machine:
         if stack.code in REFUSALS and step[0] in OPTIONAL:
             self.tally.refused[step[0]] += 1
             return
+        if stack.code in self.allowed_errors and step[0] != "close":
+            await self._refused(step)
+            return
+        mtime = optional_mtime(step, self.plain)
         plain = self._on_plain(step)
+        if mtime is not None and (await self.stack.fstat(step[1])).mtime_ns == mtime:
+            self.plain.futime(step[1], mtime, mtime)
         self.tally.steps[step[0]] += 1
         self.tally.done[step[0]] += not plain.code
         await self._judge(step, plain, stack)
@@ -161,6 +193,22 @@ class Machine:
             self._steady[step[1]] = self.plain.entries_in(step[1])
         if self.plain.streams:
             judge_listings(self.plain, self.stack, self._steady)
+
+    async def _refused(self, step: Step) -> None:
+        """Skip a step on the directory, and check that the stack has not applied it either."""
+        self.tally.refused[step[0]] += 1
+        if step[0] == "open":
+            await self._compare("close", step[1])
+        try:
+            await self._compare_around(step)
+            if step[0] == "write_bytes":
+                await self._compare("read_bytes", step[1])
+        except Differs as difference:
+            if step[0] in NOT_ATOMIC:
+                raise HalfDone from None
+            raise Differs(f"{shown(step)} was refused, but had an effect: {difference}") from None
+        if step[0] == "makedirs":
+            raise HalfDone
 
     async def _judge(self, step: Step, plain: Outcome, stack: Outcome) -> None:
         if step[0] == "seek" and SEEKS[step[3]] in (os.SEEK_DATA, os.SEEK_HOLE) and step[1] in self.plain.files:
@@ -324,6 +372,7 @@ def check_against_directory(
     backend: str = "asyncio",
     without: Mapping[str, str] | None = None,
     temp_dir: str | os.PathLike[str] | None = None,
+    allowed_errors: Iterable[int] = (),
     examples: int = 35,
     seed: int = 0,
     replay: str | None = None,
@@ -335,6 +384,8 @@ def check_against_directory(
 
     `without` names the things to exclude, each with a reason. A key is a kind of step, such as `unlink`;
     `nlink`, the link count; or `/name`, an entry that the translator keeps in the root.
+
+    `allowed_errors` holds the errnos of deliberate refusals. Such a step is skipped on the directory.
     """
     __tracebackhide__ = True
     search = _options.search(examples, seed, replay)
@@ -343,6 +394,7 @@ def check_against_directory(
         backend,
         lambda: tempfile.mkdtemp(prefix="like-", dir=temp_dir),
         LeftOut({} if without is None else without),
+        allowed_errors=errnos_of(allowed_errors),
     )
     if search.skipped:
         return runner.tally
@@ -431,6 +483,7 @@ class Runner:
     left_out: LeftOut
     adapt: Callable[[Step], Step] = lambda step: step
     """Applied to each random step."""
+    allowed_errors: frozenset[int] = frozenset()
     tally: Tally = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -448,9 +501,9 @@ class Runner:
         plain = PlainDirectory(root)
         differs: Differs | None = None
         async with open_volume(self.make()) as volume:
-            machine = Machine(plain, StackedDirectory(volume), self.tally, self.left_out)
+            machine = Machine(plain, StackedDirectory(volume), self.tally, self.left_out, self.allowed_errors)
             try:
-                with anyio.fail_after(SECONDS_MAX):
+                with anyio.fail_after(SECONDS_MAX), suppress(HalfDone):
                     await machine.get_ready()
                     for step in source(machine):
                         await machine.make(step)

@@ -96,7 +96,8 @@ def perform(
 def textbook(copies: int, clients: int, tried: Callable[[Sequence[Line]], Story]) -> Iterator[list[Line]]:
     """Yield the fixed scenes. `tried` plays a scene, which reveals when a put is acknowledged."""
     disks, reader = disks_of(copies), CLIENTS[:2][:clients][-1]
-    for text in (*_without_power(disks, tried), *_apart(disks, reader)):
+    stale_cache = f"0 one put x; 1 {reader} get x; 2 one put x; 3 {reader} get x"
+    for text in (*_without_power(disks, tried), stale_cache, *_apart(disks, reader)):
         yield read(text, copies)
 
 

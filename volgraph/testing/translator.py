@@ -1,0 +1,208 @@
+"""`check_translator`: run the other checks on one translator, alone and in every position, the cheap ones first."""
+
+from __future__ import annotations
+
+import errno
+import os
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from difflib import get_close_matches
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from volgraph.graph import EVERYTHING, Translator, all_capabilities, children_first, misplaced_nodes
+from volgraph.translators import Posix
+
+from . import _options
+from ._common import Brick, CheckFailed, errnos_of, memory_brick, quiet, replay_call
+from .conformance.catalog import contracts
+from .conformance.check import ORDERS, check_conformance
+from .in_mirror import run_scenarios
+from .model.rules import LINKS
+from .model.runner import check_against_directory
+from .model.steps import OPERATIONS
+from .positions import AS_REPLICA, POSITIONS, WITH_CIPHER, Subject, obstacles
+from .simulation.consistency import check_consistency
+
+STAGES = ("contracts", "contracts-on-disk", "directory", *POSITIONS, "consistency")
+NEED_CHILDREN = ("contracts-on-disk", "consistency", *(name for name in POSITIONS if name.startswith("above")))
+MODELLED = ("above-itself", "above-pool", "below-pool", *WITH_CIPHER)
+"""The positions that are also compared with a directory."""
+DECLARATIONS = {
+    **dict.fromkeys(AS_REPLICA, "assumes=[Assumption.NO_MIRROR]"),
+    "above-itself": "reserves=[NAME]",
+    "below-pool": "assumes=[Assumption.WHOLE_VOLUME]",
+    "below-cipher": "assumes=[Assumption.PLAINTEXT]",
+    "above-trash": "breaks=[Assumption.WHOLE_FILES]",
+    "above-follower": "breaks=[Assumption.WHOLE_FILES]",
+}
+"""What a translator declares to rule out a position."""
+
+
+@attrs.frozen
+class TranslatorStats:
+    """What `check_translator` has covered."""
+
+    passed: Mapping[str, str]
+    """Maps each stage that ran to a summary."""
+    left_out: Mapping[str, str]
+    """Maps each stage that was skipped to the reason."""
+
+    def __str__(self) -> str:
+        lines = [f"{stage}: {summary}".replace("\n", "\n  ") for stage, summary in self.passed.items()]
+        return "\n".join([*lines, *(f"skipped {stage}: {reason}" for stage, reason in self.left_out.items())])
+
+
+def check_translator(
+    factory: Callable[[Any], Translator] | None = None,
+    *,
+    brick: Brick = memory_brick,
+    children: int | None = None,
+    allowed_errors: Iterable[int] = (),
+    without: Mapping[str, str] | None = None,
+    temp_dir: str | os.PathLike[str] | None = None,
+    examples: int = 4,
+    seed: int = 0,
+    replay: str | None = None,
+) -> TranslatorStats:
+    """Check a translator alone, with a second client, in a mirror, and above and below other translators.
+
+        testing.check_translator(lambda child: Meter("meter", [child]))
+
+    Raise `CheckFailed` at the first stage that fails. A position that the translator rules out, by its `Placement` or
+    by the capabilities that it `needs` and `loses`, is left out.
+
+    - `brick` returns an empty brick. To check a storage backend, pass only this.
+    - `children` is the number of children of a cluster. `factory` then takes a list.
+    - `allowed_errors` holds the errnos with which the translator refuses changes on purpose, such as `errno.EPERM`.
+    - `without` maps what to skip to the reason. A key is a stage, a contract, or a key of `check_against_directory`.
+    - `temp_dir` is where the real directories are created.
+    - `examples` scales the number of random cases. The fixed ones always run.
+    """
+    __tracebackhide__ = True
+    if factory is None and (brick is memory_brick or children is not None):
+        raise ValueError("nothing to check: pass a factory for a translator, or only brick=... for a storage backend")
+    if children is not None and children < 1:
+        raise ValueError(f"children={children}: choose 1 or more")
+    search, without = _options.search(examples, seed, replay), _validated({} if without is None else without)
+    stages = [stage for stage in STAGES if factory or stage not in NEED_CHILDREN]
+    replayed, _, case = (part.strip() for part in search.replay.partition(":"))
+    if search.replay and replayed not in stages:
+        raise ValueError(f"replay: {search.replay!r:.80} does not start with a stage: {', '.join(stages)}")
+    passed, left_out = dict[str, str](), dict[str, str]()
+    with tempfile.TemporaryDirectory(prefix="volgraph-", dir=temp_dir) as name, _options.nested(), quiet():
+        scratch = Path(name).absolute()
+        (scratch / "key").write_text("11" * 32)
+        subject = Subject(factory, brick, children, errnos_of(allowed_errors), str(scratch / "key"))
+        _refuse_unusable(subject)
+        checks = _Checks(subject, without, scratch, search._replace(replay=case))
+        for stage in () if search.skipped else [replayed] if replayed else stages:
+            reason = without.get(stage, next(obstacles(subject, stage), None) if stage in POSITIONS else None)
+            if reason is not None:
+                left_out[stage] = reason
+                continue
+            try:
+                passed[stage] = "\n".join(map(str, checks.run(stage)))
+            except CheckFailed as error:
+                raise _failure(stage, error, search.seed) from error.__cause__
+    return TranslatorStats(passed, left_out)
+
+
+def _validated(without: Mapping[str, str]) -> Mapping[str, str]:
+    __tracebackhide__ = True
+    if not isinstance(without, Mapping):
+        raise TypeError("give a reason for each exclusion: without={'two-clients': 'the reason'}")
+    known = (*STAGES, *map(str, contracts()), *OPERATIONS, LINKS)
+    for key in without:
+        if key not in known and key.rfind("/") != 0:
+            (near,) = get_close_matches(key, known, n=1, cutoff=0.0)
+            raise ValueError(f"without: {key!r} is not a stage, a contract or a kind of step; the nearest is {near!r}")
+    return without
+
+
+def _refuse_unusable(subject: Subject) -> None:
+    """Reject a cluster with too few children, and a stack that would be left out of every position."""
+    __tracebackhide__ = True
+    top = subject.alone()
+    if len(top.children) < (fewest := top.children_allowed[0]):
+        raise ValueError(f"{top.name} needs {fewest} children: pass children={fewest}, and a factory that takes a list")
+    if problems := misplaced_nodes(top):
+        raise ValueError(f"the stack under test breaks the placement rule: {problems[0].message}")
+
+
+@attrs.frozen
+class _Checks:
+    """Calls the underlying checks with the arguments of `check_translator`."""
+
+    subject: Subject
+    without: Mapping[str, str]
+    scratch: Path
+    search: _options.Search
+
+    def run(self, stage: str) -> Iterator[object]:
+        """Run a stage, and yield the result of each of its checks."""
+        __tracebackhide__ = True
+        subject, (examples, _, case, _) = self.subject, self.search
+        if stage == "contracts":
+            yield self._contracts(subject.brick, ORDERS if subject.factory else 1)
+        elif stage == "contracts-on-disk":
+            yield self._contracts(lambda: Posix("brick", directory=tempfile.mkdtemp(dir=self.scratch)), 1)
+        elif stage == "directory":
+            yield self._directory(subject.alone, 4 * examples)
+        elif stage == "consistency":
+            yield self._consistency(3 * examples)
+        else:
+            replays_steps = case.startswith("[")
+            if not replays_steps:
+                yield run_scenarios(subject, [stage], self.search._replace(replay=case and f"{stage}: {case}"))
+            if replays_steps or (stage in MODELLED and not case):
+                yield self._directory(partial(POSITIONS[stage].stack, subject), (examples + 1) // 2)
+
+    def _arguments(self, examples: int) -> dict[str, Any]:
+        return {"examples": examples, "seed": self.search.seed, "replay": self.search.replay}
+
+    def _contracts(self, brick: Brick, orders: int) -> object:
+        __tracebackhide__ = True
+        return check_conformance(
+            partial(self.subject.with_first, brick),
+            brick=brick,
+            without={name: self.without[name] for name in map(str, contracts()) if name in self.without},
+            allowed_errors=self.subject.allowed_errors,
+            **self._arguments(orders),
+        )
+
+    def _directory(self, stack: Brick, examples: int) -> object:
+        __tracebackhide__ = True
+        top, others = self.subject.alone(), {*STAGES, *map(str, contracts())}
+        lacks_capability = EVERYTHING - all_capabilities(children_first(top))[top]
+        return check_against_directory(
+            brick=stack,
+            without={key: reason for key, reason in self.without.items() if key not in others},
+            allowed_errors=self.subject.allowed_errors | ({errno.EOPNOTSUPP} if lacks_capability else set()),
+            temp_dir=self.scratch,
+            **self._arguments(examples),
+        )
+
+    def _consistency(self, examples: int) -> object:
+        __tracebackhide__ = True
+        factory, children = self.subject.factory, self.subject.children
+        assert factory is not None
+        return check_consistency(
+            factory if children else lambda disks: factory(disks[0]),
+            copies=children or 1,
+            clients=1 if "two-clients" in self.without else 2,
+            **self._arguments(examples),
+        )
+
+
+def _failure(stage: str, error: CheckFailed, seed: int) -> CheckFailed:
+    lines = [f"stage {stage} failed:", error.report]
+    if stage in DECLARATIONS:
+        lines.append(f"hint: if it cannot work there, inherit Placed and declare Placement({DECLARATIONS[stage]})")
+    elif stage == "two-clients":
+        lines.append("hint: if it must run only once per volume, as in a server, pass without={'two-clients': REASON}")
+    replay = f"{stage}: {error.replay.removeprefix(f'{stage}: ')}"
+    return CheckFailed("\n".join(lines), replay, replay_call("check_translator", replay, seed))
