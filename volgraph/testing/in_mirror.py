@@ -71,7 +71,7 @@ CHANGES = (
 """Every kind of change to the objects of `SETUP`."""
 READ_ONLY = (
     "write /old 9; chmod /old 444; offline b; write /large 1100000; chmod /large 444; chmod /old 644; write /old 300;"
-    " chmod /old 444"
+    " chmod /old 444; write /gone 9; chmod /gone 444; unlink /gone"
 )
 """The heal must copy a large file, and write to files that callers may no longer change."""
 CASE = "write /f 9; write /F 300; offline a; unlink /F"

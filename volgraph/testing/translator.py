@@ -151,9 +151,9 @@ class _Checks:
         elif stage == "contracts-on-disk":
             yield self._contracts(lambda: Posix("brick", directory=tempfile.mkdtemp(dir=self.scratch)), 1)
         elif stage == "directory":
-            yield self._directory(subject.alone, 4 * examples)
+            yield self._directory(subject.alone, 8 * examples)
         elif stage == "consistency":
-            yield self._consistency(3 * examples)
+            yield self._consistency(5 * examples)
         else:
             replays_steps = case.startswith("[")
             if not replays_steps:

@@ -191,7 +191,7 @@ def test_a_leg_may_declare_that_it_loses_the_journal():
 def test_a_leg_that_stores_other_sizes_is_safe_in_a_mirror():
     result = testing.check_in_mirror(lambda child: Header("header", [child]), examples=1)
 
-    assert result.scenarios == 10
+    assert result.scenarios == 13
     assert result.outages >= result.scenarios
 
 

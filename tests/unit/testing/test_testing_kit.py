@@ -39,3 +39,11 @@ def test_strategies_without_hypothesis_say_what_to_install() -> None:
     printed = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True).stdout
 
     assert printed.count("needs hypothesis: pip install 'volgraph[test]'") == 2
+
+
+def test_help_works_without_hypothesis() -> None:
+    script = "import sys; sys.modules['hypothesis'] = None; from volgraph import testing; help(testing)"
+
+    printed = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True).stdout
+
+    assert "class ConformanceStats" in printed

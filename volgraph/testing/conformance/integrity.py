@@ -39,6 +39,13 @@ async def _scattered_file(bench: FopBench) -> Fd:
 
 
 @scale(needs=Capability.PARTIAL_WRITES)
+async def a_read_across_a_large_hole_returns_zeros(bench: FopBench) -> None:
+    fd, hole = await bench.created(), 1 << 18
+    await bench.top.writev(bench.call(), fd, DIGITS, hole)
+    same(await read(bench, fd), bytes(hole) + DIGITS, "contents")
+
+
+@scale(needs=Capability.PARTIAL_WRITES)
 async def truncation_discards_every_part_of_a_large_file(bench: FopBench) -> None:
     fd = await _scattered_file(bench)
     await bench.top.ftruncate(bench.call(), fd, 0)

@@ -28,8 +28,6 @@ The stack may fail with EOPNOTSUPP (for `seek`, this is meant for SEEK_DATA and 
 between two of its parts.
 """
 REFUSALS = (errno.EOPNOTSUPP, errno.EXDEV)
-NOT_ATOMIC = ("write_bytes", "write", "pwrite", "makedirs")
-"""Operations of several fops, which a deliberate refusal may leave half done."""
 SHOWN_MAX = 200
 """If two contents together need more characters than this, only their first difference is shown."""
 RUNS_SHOWN = 4

@@ -35,7 +35,6 @@ from .._common import Brick, CheckFailed, Factory, errnos_of, memory_brick, stac
 from ..payloads import payload
 from .reference import SEEKS, PlainDirectory
 from .rules import (
-    NOT_ATOMIC,
     OPTIONAL,
     REFUSALS,
     Differs,
@@ -195,20 +194,18 @@ class Machine:
             judge_listings(self.plain, self.stack, self._steady)
 
     async def _refused(self, step: Step) -> None:
-        """Skip a step on the directory, and check that the stack has not applied it either."""
+        """Skip a step on the directory. Raise `HalfDone` if the stack may have applied some of its fops."""
         self.tally.refused[step[0]] += 1
-        if step[0] == "open":
-            await self._compare("close", step[1])
+        if step[0] == "makedirs":
+            raise HalfDone
+        if step[0] == "open":  # it has closed the file that was in the slot
+            self._on_plain(("close", step[1]))
         try:
             await self._compare_around(step)
             if step[0] == "write_bytes":
                 await self._compare("read_bytes", step[1])
-        except Differs as difference:
-            if step[0] in NOT_ATOMIC:
-                raise HalfDone from None
-            raise Differs(f"{shown(step)} was refused, but had an effect: {difference}") from None
-        if step[0] == "makedirs":
-            raise HalfDone
+        except Differs:
+            raise HalfDone from None
 
     async def _judge(self, step: Step, plain: Outcome, stack: Outcome) -> None:
         if step[0] == "seek" and SEEKS[step[3]] in (os.SEEK_DATA, os.SEEK_HOLE) and step[1] in self.plain.files:

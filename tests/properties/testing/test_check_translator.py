@@ -1,0 +1,161 @@
+"""`check_translator` accepts correct plugins, finds planted bugs with its defaults, and honours declarations."""
+
+import errno
+
+import pytest
+
+from tests.proofs import plugin_bugs
+from tests.support.cases import soak
+from tests.support.kit.plugins import CORRECT, Compressor, NoCase, Store, Stripe, WriteOnce, arguments
+from volgraph import Translator, fail, testing
+from volgraph.graph import Capability, Placement
+from volgraph.testing import CheckFailed, _options, check_translator
+from volgraph.testing.translator import STAGES
+from volgraph.translators import Afr, Shard
+
+LEFT_OUT = {NoCase: {"leg", "served"}, Stripe: {"above-trash", "above-follower"}}
+
+
+def over(cls, **options):
+    return lambda child: cls("plugin", [child], **options)
+
+
+def failure(*args, **kwargs):
+    with pytest.raises(CheckFailed) as caught:
+        check_translator(*args, **kwargs)
+    return caught.value
+
+
+@pytest.mark.parametrize("seed", [0, *map(soak, range(1, 6))])
+@pytest.mark.parametrize("cls", CORRECT)
+def test_correct_plugin_passes(cls, seed, tmp_path):
+    stats = check_translator(**arguments(cls, tmp_path), seed=seed)
+
+    assert stats.left_out.keys() == LEFT_OUT.get(cls, set())
+    assert {"contracts", "directory", "two-clients", "below-trash", "below-follower"} <= stats.passed.keys()
+    assert cls is Store or {*stats.passed, *stats.left_out} == {*STAGES}
+
+
+@pytest.mark.parametrize("cls", plugin_bugs.BUGS)
+def test_defaults_find_planted_bug(cls, tmp_path):
+    stage, name = plugin_bugs.BUGS[cls]
+    plugin = arguments(cls, tmp_path)
+
+    found = failure(**plugin)
+
+    assert found.replay.startswith(f"{stage}:"), found
+    assert name in found.report
+    assert failure(**plugin, replay=found.replay).replay == found.replay
+
+
+# --- declarations -----------------------------------------------------------------------------------------------------
+
+
+class UndeclaredShard(Shard):
+    def placement(self):
+        return Placement()
+
+
+@pytest.mark.parametrize("stage", ["above-itself", "above-trash", "above-follower"])
+def test_misbehaving_stack_fails_unless_it_is_declared(stage):
+    assert "Placement(" in failure(over(UndeclaredShard, shard_block_size=1 << 19), replay=stage).report
+    assert stage in check_translator(over(Shard, shard_block_size=1 << 19), replay=stage).left_out
+
+
+@pytest.mark.parametrize("capability", [Capability.JOURNAL, Capability.LOCKS])
+def test_translator_without_a_capability_of_replicas_is_not_tested_as_one(capability):
+    class Limited(Translator):
+        loses = frozenset({capability})
+
+    assert capability.name in check_translator(over(Limited), replay="leg").left_out["leg"]
+
+
+def test_lost_capability_is_not_compared_with_a_directory():
+    class NoLinks(Translator):
+        loses = frozenset({Capability.HARD_LINKS})
+
+        async def link(self, *args):
+            raise fail(errno.EOPNOTSUPP)
+
+    steps = "directory: [('write_bytes', b'f', b'A'), ('link', b'f', b'g')]"
+    assert "link" in check_translator(over(NoLinks), replay=steps).passed["directory"]
+
+
+def test_cluster_that_may_be_a_mirror_must_be_healable(tmp_path):
+    class Undeclared(Stripe):
+        is_mirror = True
+
+    assert "is_mirror = False" in failure(**arguments(Undeclared, tmp_path), replay="leg: write /f 1").report
+
+
+def test_cipher_is_left_out_without_cryptography(monkeypatch):
+    monkeypatch.setattr("volgraph.testing.positions.find_spec", lambda name: None)
+
+    assert "below-cipher" in check_translator(over(Compressor), replay="below-cipher").left_out
+
+
+# --- arguments and reports --------------------------------------------------------------------------------------------
+
+REFUSED = {
+    "unlink_takes_the_name_away": "contracts: unlink_takes_the_name_away",
+    "unlink": "directory: [('write_bytes', b'f', b'A'), ('unlink', b'f')]",
+    "above": "above: write /f 1; unlink /f",
+}
+
+
+@pytest.mark.parametrize(("key", "case"), REFUSED.items(), ids=list(REFUSED))
+def test_refusal_fails_unless_it_is_allowed_or_skipped(key, case):
+    assert "allowed_errors=[errno.EPERM]" in failure(over(WriteOnce), replay=case, allowed_errors=[errno.EDQUOT]).report
+    assert check_translator(over(WriteOnce), replay=case, allowed_errors=[errno.EPERM]).passed
+    assert "on purpose" in str(check_translator(over(WriteOnce), replay=case, without={key: "on purpose"}))
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        ({"factory": None}, "nothing to check"),
+        ({"factory": over(Stripe)}, "children=2"),
+        ({"factory": lambda child: Afr("mirror", [Shard("a", [Shard("b", [child])])])}, "placement rule"),
+        ({"children": 0}, "children=0"),
+        ({"without": {"two-client": "a typo"}}, "two-clients"),
+        ({"without": ["leg"]}, "reason"),
+        ({"allowed_errors": errno.EPERM}, "list of errnos"),
+        ({"allowed_errors": [PermissionError]}, "list of errnos"),
+        ({"replay": "nonsense"}, "nonsense"),
+    ],
+)
+def test_bad_argument_is_refused(given, message):
+    with pytest.raises((TypeError, ValueError), match=message):
+        check_translator(**{"factory": over(Compressor), **given})
+
+
+def test_command_line_replay_counts_as_one_search(monkeypatch):
+    monkeypatch.setattr(_options, "replay", "contracts: what_is_written_is_read")
+    monkeypatch.setattr(_options, "begun", 0)
+
+    assert list(check_translator(over(Compressor)).passed) == ["contracts"]
+    assert (_options.begun, _options.replay) == (1, "contracts: what_is_written_is_read")
+
+
+def test_constructor_hint_appears_only_if_the_restart_loses_data():
+    volatile = failure(brick=lambda: Store("db", database=":memory:"), replay="below-trash: write /f 1")
+    garbled = failure(over(plugin_bugs.CompressorAssumesThatDataShrinks), replay="above: write /f 200000")
+
+    assert ["as an argument" in each.report for each in (volatile, garbled)] == [True, False]
+
+
+# --- the underlying checks --------------------------------------------------------------------------------------------
+
+
+def test_hole_beyond_the_end_may_keep_the_mtime():
+    steps = "[('open', 1, b'f', 'xb', 420), ('utime', b'f', 1, 1, True), ('punch', 1, 1, 8192)]"
+
+    assert testing.check_against_directory(over(Compressor), replay=steps).done["punch"] == 1
+
+
+def test_short_consistency_search_finds_a_cache_that_ignores_other_clients():
+    def stack(disks):
+        return plugin_bugs.CacheIgnoresOtherClients("cache", [Afr("mirror", disks)])
+
+    with pytest.raises(CheckFailed, match="two read x1"):
+        testing.check_consistency(stack, copies=3, examples=6)
