@@ -290,6 +290,9 @@ CHAPTER_HEADINGS = {
     catalog.fast_paths: "Fast paths",
     catalog.journal: "The journal of a replica",
     catalog.errnos: "The errors of a replica",
+    catalog.scale: "Large files and many files",
+    catalog.freshness: "Stale and damaged data",
+    catalog.stores: "Path stores",
 }
 
 

@@ -1,4 +1,4 @@
-"""The contracts of every translator, and the background task under virtual time."""
+"""The checks for every translator, and the background task under virtual time."""
 
 import anyio
 from meter import Meter
@@ -8,8 +8,8 @@ from volgraph import testing
 from volgraph.translators import Memory
 
 
-def test_contracts(tmp_path):
-    testing.check_conformance(lambda child: Meter("meter", [child], output=tmp_path / "totals"))
+def test_translator(tmp_path):
+    testing.check_translator(lambda child: Meter("meter", [child], output=tmp_path / "totals"))
 
 
 def test_reports_every_minute(tmp_path):

@@ -78,7 +78,7 @@ class {cls}(Translator):
 '''
 
 TEST = '''\
-"""Tests: the contracts that every translator must keep, use in a mirror, failing disks, and the size limit."""
+"""Tests: the checks for every translator, and the size limit."""
 
 import errno
 from pathlib import Path
@@ -91,16 +91,8 @@ from volgraph.translators import Memory
 from {module} import {cls}
 
 
-def test_it_keeps_every_contract_of_a_translator() -> None:
-    testing.check_conformance(lambda child: {cls}("{name}", [child]))
-
-
-def test_it_is_safe_as_a_leg_of_a_mirror_and_above_one() -> None:
-    testing.check_in_mirror(lambda child: {cls}("{name}", [child]), examples=3)
-
-
-def test_it_keeps_what_was_acknowledged_whatever_fails() -> None:
-    testing.check_consistency(lambda disks: {cls}("{name}", disks), copies=1, examples=20)
+def test_translator_works_alone_and_in_stacks() -> None:
+    testing.check_translator(lambda child: {cls}("{name}", [child]))
 
 
 def test_a_file_stays_below_the_size_that_is_set() -> None:
@@ -145,7 +137,7 @@ volgraph check example.vol
 | file | holds |
 |---|---|
 | `{module}.py` | the translator |
-| `test_{module}.py` | its tests: the contracts, use in a mirror, failing disks, and the size limit |
+| `test_{module}.py` | its tests: `check_translator`, and the size limit |
 | `example.vol` | a volume that uses it |
 | `pyproject.toml` | the entry point that registers the type |
 """

@@ -213,8 +213,6 @@ if not TYPE_CHECKING:  # a type checker would accept every misspelt name
 
 
 def __dir__() -> list[str]:
-    """Omit the names that cannot be imported, because `help` fetches each one."""
-    names = {*globals(), *__all__}
-    if find_spec("hypothesis") is None:
-        names -= {"like_a_directory", *(name for name, home in _HOMES.items() if home in _NEED_HYPOTHESIS)}
-    return sorted(names)
+    """Omit the retired names, and those that cannot be imported, because `help` fetches each one."""
+    hidden = {".compat", *(_NEED_HYPOTHESIS if find_spec("hypothesis") is None else ())}
+    return sorted(name for name in {*globals(), *__all__} if _HOMES.get(name) not in hidden)

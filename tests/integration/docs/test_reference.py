@@ -83,7 +83,7 @@ def test_every_exported_name_is_listed_and_has_a_docstring(module: str) -> None:
     assert [name for name, each in definitions.items() if not each.__doc__] == []
 
 
-@pytest.mark.parametrize("name", ["volgraph", "volgraph.graph"])
+@pytest.mark.parametrize("name", ["volgraph", "volgraph.graph", "volgraph.testing"])
 def test_retired_names_are_omitted_from_dir_and_the_main_pages(name: str) -> None:
     module = import_module(name)
     retired = set(re.findall(r"^(?::::.*\.|\| `\w+` \| `)(\w+)", read("api/retired.md"), re.MULTILINE))

@@ -3,11 +3,8 @@
 import runpy
 import shutil
 import sys
-from functools import partial
 from itertools import count
 from types import ModuleType
-
-import pytest
 
 import volgraph
 from tests.support.commands import shell
@@ -27,22 +24,20 @@ def test_the_program_prints_what_is_shown(tmp_path):
     assert shell("python mirror_to_sqlite.py", tmp_path) == OUTPUT
 
 
-@pytest.mark.parametrize("examples", [1, pytest.param(10, marks=pytest.mark.soak)])
-@pytest.mark.parametrize("check", [testing.check_conformance, testing.check_in_mirror])
-def test_the_pages_tests_pass(check, examples, tmp_path, monkeypatch):
+def test_the_pages_test_passes(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "sqlite_brick", ModuleType("sqlite_brick"))
     unsynced = BRICK.replace('db.execute("CREATE', 'db.execute("PRAGMA synchronous=OFF").execute("CREATE')  # for speed
     exec(unsynced, vars(sys.modules["sqlite_brick"]))
     names = {"__name__": "test_sqlite_brick"}
     exec(TESTS, names)
 
-    names["test_brick"](partial(check, examples=examples), tmp_path)
+    names["test_brick"](tmp_path)
 
 
-def test_the_fsspec_brick_keeps_the_contracts(tmp_path):
+def test_the_fsspec_brick_passes_the_kit(tmp_path):
     numbers = count()
 
-    testing.check_conformance(brick=lambda: FsspecBrick("url", url=f"memory://{tmp_path}/{next(numbers)}"))
+    testing.check_translator(brick=lambda: FsspecBrick("url", url=f"memory://{tmp_path}/{next(numbers)}"), examples=1)
 
 
 def test_the_fsspec_brick_stores_plain_files_and_restores_a_lost_disk(tmp_path):

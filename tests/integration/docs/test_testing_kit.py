@@ -1,14 +1,19 @@
 """The examples of docs/guide/testing-kit.md run, and the kit reports the failures that the page shows."""
 
+import errno
 import re
 import sys
 from types import ModuleType
 
 import pytest
 
+from examples.plugin_mirror import Backup
+from examples.quota import Quota
 from tests.support.docs import code_blocks, of_any_number, shown
+from tests.support.paths import ROOT
 from tests.support.whole_seconds import whole_seconds
 from volgraph import testing
+from volgraph.testing.translator import STAGES
 from volgraph.translators.cluster.afr.options import no_journal_warning
 
 BLOCKS = code_blocks("docs/guide/testing-kit.md")
@@ -19,7 +24,7 @@ def block(containing):
     return found
 
 
-CACHE, TESTS = block("class Cached"), block("def test_contracts")
+CACHE, TESTS = block("class Cached"), block("def test_translator")
 STALE_CACHE = CACHE.replace("offset, version", "offset")
 SHORT_TESTS = re.sub(r"\bexamples=\d+", "examples=1", TESTS)
 DIFFERENCE, TIMELINE = block("the stack returned"), block("was acknowledged at")
@@ -49,7 +54,7 @@ def test_the_cache_passes(load, name, tests):
 
 def test_conformance_reports_the_stale_cache(load):
     with pytest.raises(testing.CheckFailed) as caught:
-        load(STALE_CACHE)["test_contracts"]()
+        testing.check_conformance(load(STALE_CACHE)["over_child"])
 
     assert shown(of_any_number(block("contracts are violated")), of_any_number(str(caught.value)))
 
@@ -71,7 +76,7 @@ def test_the_scene_replays(load):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("name", ["test_against_a_directory", "test_acknowledged_writes", "test_in_a_mirror"])
+@pytest.mark.parametrize("name", ["test_translator", "test_acknowledged_writes"])
 def test_the_searches_find_the_stale_cache(load, name):
     with pytest.raises(testing.CheckFailed):
         load(STALE_CACHE)[name]()
@@ -94,6 +99,29 @@ def test_the_declared_contract_is_the_only_one_that_the_translator_changes():
 
     result = testing.check_conformance(lambda child: names["Scratch"]("scratch", [child]), examples=1)
     assert result.left_out == names["Scratch"].changed_contracts
+
+
+def test_the_page_lists_every_stage():
+    page = (ROOT / "docs/guide/testing-kit.md").read_text()
+
+    assert [stage for stage in STAGES if f"`{stage}`" not in page] == []
+
+
+@pytest.mark.parametrize(("page", "name"), [("quickstart", "Audit"), ("testing-kit", "Scratch")])
+def test_translator_of_a_page_passes(page, name):
+    """The other pages call `check_translator` themselves."""
+    names = {"__name__": "page"}
+    exec(next(text for _, text in code_blocks(f"docs/guide/{page}.md") if f"class {name}(" in text), names)
+
+    assert not testing.check_translator(lambda child: names[name]("example", [child]), examples=1).left_out
+
+
+def test_quota_example_passes_although_it_fills_up():
+    testing.check_translator(lambda child: Quota("q", [child], limit="1MB"), allowed_errors=[errno.EDQUOT], examples=1)
+
+
+def test_mirror_example_passes():
+    testing.check_translator(lambda children: Backup("backup", children), children=2, examples=1)
 
 
 def test_the_example_of_the_requirements_for_a_replica_passes(capsys):

@@ -71,6 +71,7 @@ MISSPELLED = [
     "from volgraph import opne_sync",
     "from volgraph.graph import Tranlsator",
     "from volgraph.translators import Possix",
+    "from volgraph.testing import chekc_translator",
     "from volgraph.translators.base import PathStroe",
 ]
 

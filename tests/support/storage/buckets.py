@@ -65,4 +65,4 @@ class BucketBrick(PathStore):
 
     async def list(self, directory):
         self.bucket.begin("list", directory)
-        return [path for path in self.bucket.objects if path.startswith(directory)]
+        return [path for path in self.bucket.objects if path.startswith(directory and f"{directory}/")]

@@ -187,7 +187,7 @@ def _errno_behind(error: BaseException | None) -> int:
         codes = {*map(_errno_behind, error.exceptions)}
         return codes.pop() if len(codes) == 1 else 0
     if isinstance(error, Broken):
-        return _errno_behind(error.__cause__)
+        return _errno_behind(error.__context__)
     return (error.errno or 0) if isinstance(error, OSError) else 0
 
 
