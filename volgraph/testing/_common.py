@@ -6,7 +6,7 @@ import errno
 import logging
 import os
 import sysconfig
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from traceback import extract_tb, walk_tb
 from types import FrameType
@@ -143,10 +143,12 @@ def errnos_of(allowed_errors: Iterable[int]) -> frozenset[int]:
     return codes
 
 
-def refusal_hints(codes: Iterable[int | None]) -> list[str]:
-    """Return a hint if some of the errnos that failed a check are typical of a policy."""
-    names = sorted({f"errno.{errno.errorcode[code]}" for code in codes if code and code in POLICY_ERRORS})
-    return [f"hint: if the refusal is deliberate, pass allowed_errors=[{', '.join(names)}]"] if names else []
+def refusal_hints(codes: Sequence[int | None]) -> list[str]:
+    """Return a hint if most of the errnos that failed a check are typical of a policy."""
+    names = [f"errno.{errno.errorcode[code]}" for code in codes if code and code in POLICY_ERRORS]
+    if 2 * len(names) <= len(codes):
+        return []
+    return [f"hint: if the refusal is deliberate, pass allowed_errors=[{', '.join(sorted({*names}))}]"]
 
 
 # --- building the stack under test ------------------------------------------------------------------------------------

@@ -175,7 +175,7 @@ def run_contracts(
     tested = len(chosen) - len(inapplicable)
     if violated:
         lines = [f"{len(violated)} of {tested} contracts are violated:", *_by_error(violated), *_reasons(skipped)]
-        lines += refusal_hints(map(_errno_behind, violated.values()))
+        lines += refusal_hints([_errno_behind(error) for error in violated.values()])
         replay = ",".join(list(violated)[:REPLAYED_MAX])
         raise CheckFailed("\n".join([*lines, *misspelt]), replay, replay_call("check_conformance", replay, search.seed))
     return ConformanceStats(tested, skipped, misspelt, inapplicable)
