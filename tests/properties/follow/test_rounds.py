@@ -57,7 +57,7 @@ async def assert_converges(site, volume):
     files = {key: data for key, data in (await site.objects()).items() if not key.startswith(store.META)}
     wanted = contents_of(expected)
     if site.options["key_file"]:
-        assert len({frozenset(expected[path]["links"]) for path in wanted}) <= len(files) <= len(wanted)
+        assert len(set(wanted.values())) <= len(files) <= len(wanted)
     else:
         assert sorted(files.values()) == sorted(wanted.values())
         assert all(files.get(path[1:]) == data for path, data in wanted.items() if store.own_key(path[1:].encode()))
