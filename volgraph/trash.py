@@ -361,6 +361,8 @@ def _plan(scan: _Scan, as_of: float | None) -> _Plan:
     for path, by_user in sorted(versions.items()):
         # A heal changes times, so they decide only between users, whose batches overlap.
         history = list(heapq.merge(*by_user.values(), key=lambda entry: entry.order))
+        if all(entry.record and entry.record.time_ns for entry in history):  # these times are exact
+            history.sort(key=lambda entry: entry.order)
         plan.chosen[path] = history[-1 if as_of is None else 0]
     removal = plan.chosen.get(scan.top)
     if as_of is None and removal is not None and removal.item.is_dir:
@@ -394,7 +396,16 @@ def _start_of(removal: _Entry, entries: Iterable[_Entry]) -> float:
 def _is_orphan(entry: _Entry, scan: _Scan, plan: _Plan) -> bool:
     """Return whether an entry was in an earlier directory than the object that is restored at that path."""
     ancestors = [plan.chosen[path] for path in prefixes(entry.item.path)[:-1] if path in plan.chosen]
-    return any(not each.item.is_dir or scan.removal_of(each.item.path, entry) not in (None, each) for each in ancestors)
+    return any(
+        not each.item.is_dir or _identity(scan.removal_of(each.item.path, entry) or each) != _identity(each)
+        for each in ancestors
+    )
+
+
+def _identity(removal: _Entry) -> Gfid:
+    """Identify a removed directory. It has two records if both a client and its server have a trash."""
+    assert removal.record is not None
+    return removal.loc.gfid if removal.record.gfid == NULL_GFID else removal.record.gfid
 
 
 def _permissions(removal: _Entry | None) -> object:

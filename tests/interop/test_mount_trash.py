@@ -107,6 +107,8 @@ def test_root_restores_a_project_that_a_user_removed(public_path, stack):
         python(UNCLOSED_DATABASE, project / "data.db").check_returncode()
         os.setxattr(project / "shared", ACCESS, acl(1003))
         os.setxattr(project, DEFAULT, acl(1004))
+        for number, path in enumerate(sorted(home.rglob("*"))):  # replicas can stamp one write a clock tick apart
+            os.utime(path, (number, number), follow_symlinks=False)
         before = tree_state(home)
         assert project / "data.db-wal" in before
         assert any(path.stat().st_nlink == 3 for path in before if path.is_file())
