@@ -47,6 +47,10 @@ class CommandParser(OneLineParser):
             if word[:1] == "-" and word != "-" and " " not in word and not NEGATIVE.match(word):
                 self.require_option(word)
         found, others = super().parse_known_args(args, namespace)
+        for action in self._actions:  # in `SPEC --flag PATH`, older versions of argparse skip an optional PATH
+            is_optional_text = action.nargs == "?" and not (action.option_strings or action.type or action.choices)
+            if is_optional_text and len(others) == 1 and others != ["--"] and getattr(found, action.dest) is None:
+                setattr(found, action.dest, others.pop())
         if others:
             self.error(f"too many arguments: {shlex.join(others)}")
         return found, others

@@ -163,7 +163,7 @@ def test_listed_time_selects_its_version_and_hints_keep_the_options(folder, run)
     first = run("restore", "--list", "v.vol", "/docs/one")[1].splitlines()[1].split("  ")[0]
     assert run("restore", "--to", "v.vol:/old", "v.vol", "/docs/one")[0] == 0
 
-    status, output = run("restore", "--as-of", first, "--to", "old", "v.vol", "/docs/one")
+    status, output = run("restore", "v.vol", "--as-of", first, "--to", "old", "/docs/one")
 
     assert (status, run(*hinted(output, "--overwrite"))[0]) == (1, 0)
     assert [(folder / f"a/{name}/one").read_text() for name in ("old", "docs")] == ["one", "two"]

@@ -182,7 +182,7 @@ class History:
     def states(self, top: bytes = b"", with_damaged: bool = False) -> Iterator[State]:
         """Yield the states, oldest first, in which no file at or below `top` has been thinned."""
         every_gap = self._ordered("since, path", "until", "versions INDEXED BY versions_gaps", "fields IS NULL")
-        gaps = (Gap(path, since, until) for since, path, until in every_gap if _is_within(path, top))
+        gaps = (Gap(path, since, until) for since, path, until in every_gap if is_within(path, top))
         gap, thinned_until = next(gaps, None), 0
         for time, pending in self._ordered("time", "pending", "states"):
             while gap is not None and gap.since <= time:
@@ -251,5 +251,5 @@ def _version(path: bytes, since: int, until: int, fields: str) -> Version:
     return Version(path, since, None if until == CURRENT else until, parse_row(fields))
 
 
-def _is_within(path: bytes, top: bytes) -> bool:
+def is_within(path: bytes, top: bytes) -> bool:
     return not top or (path + b"/").startswith(top + b"/")

@@ -56,7 +56,7 @@ class Occupant(NamedTuple):
 class Restore(Retrieval):
     """One restore. The catalog's tree holds the objects that the volume is known to have in their restored form.
 
-    All paths are those of the index. With `to`, that directory stands in the tree for the parent of the requested path.
+    All paths are those of the index. With `to`, the tree has that directory as the parent of the requested path.
     """
 
     def __init__(self, volume: Translator, store: Store, request: RestoreRequest, progress: RestoreProgress) -> None:
@@ -101,7 +101,11 @@ class Restore(Retrieval):
 
     async def _restore_objects(self) -> None:
         """Create the directories, the first name of each file, and the other names. Then finish the directories."""
-        self._catalog.set_entry(Entry.of(self._base, await self._make_base()))
+        try:
+            self._catalog.set_entry(Entry.of(self._base, await self._make_base()))
+        except OSError as error:
+            error.filename = os.fsdecode(self._destination(self._base))
+            raise
         await for_each(self._rows(), partial(self._attempt, self._make_directories))
         await for_each(self._rows(), partial(self._attempt, partial(self._restore_name, True)), CONCURRENCY)
         await for_each(self._rows(), partial(self._attempt, partial(self._restore_name, False)))
@@ -135,7 +139,7 @@ class Restore(Retrieval):
                 found = (await volume.mkdir(making(volume, call), Loc(parent=iatt.gfid, name=name), 0o700, 0)).iatt
                 await volume.fsyncdir(call, Fd(iatt.gfid, is_dir=True))
             if not found.is_dir:
-                raise fail(errno.ENOTDIR, os.fsdecode(b"/" + to))
+                raise fail(errno.ENOTDIR)
             iatt = found
         return iatt
 

@@ -24,12 +24,12 @@ from volgraph.graph.following import (
     RestoreRequest,
 )
 from volgraph.graph.placement import placement_of
-from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.graph.status import SPEC, Remedy, with_remedies
 from volgraph.translators.common.encryption import Unsealer
 
 from .catalog import Row
 from .helpers import for_each, paced, reason_of
-from .history import Version
+from .history import Version, is_within
 from .store import MARKER, META, OTHER, OTHER_KEY, Store, bytes_of, described_by, own_key
 from .target import RESERVED, Archived, Metadata
 
@@ -63,7 +63,7 @@ class Retrieval:
         """The gfids of the files whose rows describe only their first block."""
 
     def _is_requested(self, path: bytes) -> bool:
-        return _is_within(path, self._request.path)
+        return is_within(path, self._request.path)
 
     def _note(self, outcome: RestoreOutcome, path: bytes, reason: str) -> None:
         self._report.missed += outcome in MISSED
@@ -81,7 +81,10 @@ class Retrieval:
             state = store.history.latest
             await for_each(store.unindexed(), self._adopt, CONCURRENCY)
         else:
-            state = await store.rewind(round(request.as_of * 10**6) * 1000, request.path)
+            try:
+                state = await store.rewind(round(request.as_of * 10**6) * 1000, request.path)
+            except FileNotFoundError as error:
+                raise with_remedies(error, [_listing(request.path)]) from None
         if state is not None:
             report.time, top = _seconds(state.time), self._catalog.row(request.path)
             if state.pending > 0 and (top is None or top.is_dir):
@@ -249,7 +252,7 @@ async def _states_of(store: Store, top: bytes) -> list[RestorePoint]:
     """Sum up the versions below a directory for each state. Each counter holds the differences at a time."""
     files, size, written, exists = (Counter[int]() for _ in range(4))
     async for path, since, until, row in paced(store.history.versions()):
-        if not _is_within(path, top) or (path == top and not row.is_dir):
+        if not is_within(path, top) or (path == top and not row.is_dir):
             continue
         written[since] += not row.is_dir
         for time, sign in ((since, 1), (until, -1)):
@@ -274,17 +277,13 @@ async def _load(store: Store, both_copies: bool = False) -> None:
     await store.load(both_copies)
 
 
+def _listing(path: bytes) -> Remedy:
+    return Remedy("to see the available times", ("volgraph", "restore", "--list", f"{SPEC}:/{os.fsdecode(path)}"))
+
+
 def _not_found(store: Store, path: bytes) -> OSError:
-    name = os.fsdecode(b"/" + path)
-    listing = Remedy("to see when it existed", ("volgraph", "restore", "--list", f"{SPEC}:{name}"))
-    remedies = [listing] if next(store.history.versions(path), None) else []
-    error = refusal(errno.ENOENT, f"not found on {store.location}", *remedies)
-    error.filename = name
-    return error
-
-
-def _is_within(path: bytes, top: bytes) -> bool:
-    return not top or (path + b"/").startswith(top + b"/")
+    error = OSError(errno.ENOENT, f"not found on {store.location}", os.fsdecode(b"/" + path))
+    return with_remedies(error, [_listing(path)] if next(store.history.versions(path), None) else [])
 
 
 def _seconds(time_ns: int) -> float:
