@@ -8,7 +8,7 @@ from tests.support.kit.legs import Forgetful
 from tests.support.protocol.wired import wired
 from tests.support.waiting import HANG_SECONDS, POLL_SECONDS
 from volgraph import Translator
-from volgraph.graph import EVERYTHING, link
+from volgraph.graph import EVERYTHING, link, misplaced_nodes
 from volgraph.translators import Afr, Distribute, Memory, Unify
 from volgraph.volspec import parse
 
@@ -36,8 +36,9 @@ async def test_the_status_and_the_log_warn(leg, warns, caplog):
             while (health := await vol.health()).verdict == "healing":  # noqa: ASYNC110
                 await anyio.sleep(POLL_SECONDS)
         is_served = any(node.remote for node in vol.graph.nodes)
+        is_misplaced = bool(misplaced_nodes(vol.graph.top))
 
-    assert health.verdict == "healthy"
+    assert health.verdict == ("degraded" if is_misplaced else "healthy")
     assert [each.code for each in health.findings].count("no-journal") == warns
     if not is_served:  # the log waits for a timer or the close, and this server closes with the graph
         assert caplog.text.count("does not keep the journal") == warns
@@ -55,5 +56,5 @@ def test_linking_warns_of_a_declared_loss_and_never_refuses_it():
     ]
     text = "".join(f"volume {name}\n type {kind}\n {below}\nend-volume\n" for name, kind, below in volumes)
 
-    (warning,) = link(parse(text), {"features/demanding": Demanding}).warnings
+    warning, _misplaced = link(parse(text), {"features/demanding": Demanding}).warnings
     assert "replica spread does not keep the journal" in str(warning)
