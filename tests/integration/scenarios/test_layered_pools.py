@@ -13,7 +13,7 @@ from tests.support.cases import soak
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.graph.status import Code
 from volgraph.graph.xdata import LOST_KEY
-from volgraph.translators import Afr, Cipher, Client, Follow, Memory, Posix, Server, Unify
+from volgraph.translators import Afr, Cipher, Client, Distribute, Follow, Memory, Posix, Server, Unify
 from volgraph.translators.cluster.afr.admin import AfrAdmin
 
 FILES = [f"{directory}/f{number}" for directory in ("", "/d") for number in range(2)]
@@ -241,3 +241,25 @@ def test_heal_through_a_client_updates_the_offsite_copy_and_checks_the_pool(laye
         shutil.copyfile("key", "a/orphan")
         assert [item.path for item in vol.heal().pending] == ["/orphan"]
         assert vol.heal("/file").clean
+
+
+@pytest.mark.parametrize("cluster", [Unify, Distribute, Afr])
+def test_encrypted_file_stays_writable_after_another_client_unlinks_it(cluster):
+    names = ["a", "b", "names"]
+    auth = dict.fromkeys(names, "127.0.0.1")
+    server = Server("server", [*map(brick, names)], bind_address="127.0.0.1", listen_port=0, auth=auth)
+
+    def client():
+        a, b, namespace = (
+            Client(name, remote_host=f"127.0.0.1:{server.port}", remote_subvolume=name) for name in names
+        )
+        below = cluster("cluster", [a, b], **({"namespace": namespace} if cluster is Unify else {}))
+        return volgraph.open_sync(Cipher("cipher", [below], key_file=os.path.abspath("key")))
+
+    with volgraph.open_sync(server), client() as one, client() as other, one.open("/file", "w+b") as file:
+        file.pwrite(b"before", 0)
+        other.unlink("/file")
+        assert not one.exists("/file")
+        file.truncate(20_000)
+        file.pwrite(b"after", 10_000)
+        assert (file.pread(6, 0), file.pread(5, 10_000)) == (b"before", b"after")
