@@ -44,7 +44,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph.admin import Diagnosable, Healable
-from volgraph.graph.healing import HealItem, HealReport, HealRequest, NamedPath
+from volgraph.graph.healing import HealItem, HealReport, HealRequest
 from volgraph.graph.options import Converted, path
 from volgraph.graph.status import Code, Impact, Problem, Remedy, refusal
 from volgraph.translators.base import BlockTransform, Files
@@ -247,7 +247,7 @@ class Cipher(BlockTransform, Diagnosable, Healable, Placed):
         return HealReport()
 
     async def heal(self, request: HealRequest) -> HealReport:
-        item = HealItem(ROOT_GFID, reason=f"{self.name} has rewritten its key record", path=NamedPath(b"/"))
+        item = HealItem(ROOT_GFID, reason=f"{self.name} has rewritten its key record")
         try:
             is_repaired = request.scope is None and await self.tasks.start(self._store.repair())
         except OSError as error:

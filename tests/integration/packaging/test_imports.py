@@ -208,6 +208,7 @@ def documented_names() -> set[str]:
     names = set(re.findall(r"^::: (\S+)$", api, re.MULTILINE))
     kinds = re.findall(r"`(\w+)[`(]", (ROOT / "docs/reference/options.md").read_text())
     reexported = {f"volgraph.graph.{name.split('.')[1]}" for name in names if name.count(".") == 1}
+    reexported |= {"volgraph.graph.healing.HealItem", "volgraph.graph.healing.HealReport"}  # documented in volgraph
     return names | reexported | {f"volgraph.graph.options.{kind}" for kind in kinds}
 
 
