@@ -80,6 +80,8 @@ def misspelt_fops(cls: type[Fops]) -> Iterator[tuple[FunctionType, str]]:
     for name, method in methods.items():
         if name.startswith("_") or name in called or not iscoroutinefunction(method):
             continue
+        if name == "around":
+            yield method, f"{cls.__name__}.around is ignored: inherit from ChangeHook"
         from difflib import get_close_matches  # deferred: few applications have plugins
 
         for fop in get_close_matches(name, FOPS, n=1, cutoff=SIMILARITY_MIN):

@@ -106,6 +106,7 @@ class Fops:
     def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Awaitable[Made]:
         """Create a regular file, FIFO, socket or device, with the gfid in xdata `gfid-req`.
 
+        Xattrs in the xdata are set on the new object, also by `mkdir` and `create`.
         Pre/post of the parent. Errors: EEXIST, EINVAL (no `gfid-req`), ENOSPC.
         """
         return self.relay(Fops.mknod, call, loc, mode, rdev, umask)
@@ -167,7 +168,7 @@ class Fops:
 
     @fop(FopKind.READ)
     def stat(self, call: Call, loc: Loc) -> Awaitable[Attributes]:
-        """Return the attributes of an object."""
+        """Return the attributes of an object. The reply's xdata may have the xattrs that the call's xdata requests."""
         return self.relay(Fops.stat, call, loc)
 
     @fop(FopKind.READ)

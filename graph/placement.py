@@ -16,6 +16,7 @@ import attrs
 
 from ._attrs import frozen
 from .admin import Healable
+from .class_checks import warn_of_ignored_hook
 from .graph import children_first
 from .status import SPEC, Code, Problem, Remedy
 from .translator import Translator, implementation_of, is_server
@@ -77,12 +78,13 @@ class Placed(ABC):
 def placement_of(node: Translator) -> Placement:
     """Return what a node declares, with what it breaks by being a cluster or a mirror."""
     placed = implementation_of(node, Placed)
+    if placed is None and isinstance(meant := getattr(type(node), "placement", None), Placement | property):
+        warn_of_ignored_hook(type(node), "placement", meant, "make it a method and inherit from Placed")
     declared = Placement() if placed is None else placed.placement()
     if len(node.below) < 2 or is_server(node):
         return declared
     breaks = {*declared.breaks, Assumption.WHOLE_VOLUME}
-    healable = implementation_of(node, Healable)
-    if healable is not None and healable.is_mirror:
+    if getattr(implementation_of(node, Healable) or node, "is_mirror", len(node.children) > 1):
         breaks.add(Assumption.NO_MIRROR)
     return attrs.evolve(declared, breaks=breaks)
 
@@ -180,12 +182,7 @@ def _broken_assumptions(position: _Position) -> Problem | None:
     broken = {assumption for each in breakers for assumption in each.placement.breaks & placement.assumes}
     needs = " and ".join(_NEEDS[each] for each in Assumption if each in broken)
     above = " and ".join(each.name for each in breakers)
-    if not placement.movable:
-        remedy = _new_volume(f"{name} above {above}")
-    elif position.is_member:
-        remedy = Remedy(f"move {name} above {above} under a new name, and rename the volume in its place to {name}")
-    else:
-        remedy = Remedy(f"move {name} above {above}")
+    remedy = _move(position, breakers[0], above) if placement.movable else _new_volume(f"{name} above {above}")
     return Problem(Code.MISPLACED, name, f"{position.title} {needs}, but is below {above}", (remedy,))
 
 
@@ -196,6 +193,17 @@ def _clashing_names(position: _Position) -> Problem | None:
             message = f"{position.title} is below {above.name}, and both reserve {', '.join(sorted(names))}"
             return Problem(Code.MISPLACED, name, message, (_new_volume(f"only one of {above.name} and {name}"),))
     return None
+
+
+def _move(position: _Position, topmost: Outline, above: str) -> Remedy:
+    name = position.node.name
+    steps = f"move {name} above {above}"
+    if position.is_member:
+        steps += f" under a new name, and rename the volume in its place to {name}"
+    passed = position.constraints[position.constraints.index(topmost) :]
+    if any(Assumption.PLAINTEXT in each.placement.breaks for each in passed):
+        steps += "; it then sees unencrypted contents, so first give it a key if it stores them"
+    return Remedy(steps)
 
 
 def _new_volume(layout: str) -> Remedy:

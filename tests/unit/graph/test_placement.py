@@ -10,7 +10,19 @@ import volgraph
 from volgraph.graph import Assumption, Placed, Placement, Translator, misplaced_nodes
 from volgraph.graph.status import Code
 from volgraph.graph.status.tree import node_from_json
-from volgraph.translators import Afr, Client, Distribute, Follow, Memory, Server, Shard, Trash, Unify, WriteBehind
+from volgraph.translators import (
+    Afr,
+    Cipher,
+    Client,
+    Distribute,
+    Follow,
+    Memory,
+    Server,
+    Shard,
+    Trash,
+    Unify,
+    WriteBehind,
+)
 from volgraph.translators.protocol.wire.handshake import OUTLINE_KEY, Limits
 
 pytestmark = pytest.mark.anyio
@@ -85,6 +97,35 @@ def test_hint_asks_for_copy_only_if_layout_changes():
 
     assert [remedy.argv[:2] for remedy in shard.remedies] == [("volgraph", "cp")]
     assert [remedy.argv for remedy in follow.remedies] == [()]
+
+
+def test_hint_to_move_past_cipher_mentions_key():
+    def hint(stack):
+        (problem,) = misplaced_nodes(stack(Follow("follow", [Memory("a")], target=Memory("far"))))
+        return problem.remedies[0].purpose
+
+    assert "key" in hint(lambda follow: mirror(Cipher("cipher", [follow])))
+    assert "key" not in hint(lambda follow: Cipher("cipher", [mirror(follow)]))
+
+
+@pytest.mark.parametrize(("members", "expected"), [({}, ["shard"]), ({"is_mirror": False}, [])])
+def test_plugin_cluster_is_mirror_unless_it_denies_that(members, expected):
+    cluster = type("Cluster", (Translator,), members)
+
+    assert misplaced(cluster("top", [Shard("shard", [Memory("a")]), Memory("b")])) == expected
+
+
+def test_hook_without_its_base_class_warns():
+    class Forgetful(Translator):
+        placement = Placement(assumes={Assumption.NO_MIRROR})
+
+        async def around(self, change, apply):
+            return await apply()
+
+    with pytest.warns(UserWarning, match="ChangeHook"):
+        node = Forgetful("plugin", [Memory("a")])
+    with pytest.warns(UserWarning, match="Placed"):
+        misplaced(node)
 
 
 @pytest.mark.parametrize("served", [False, True])
