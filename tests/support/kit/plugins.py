@@ -1,4 +1,4 @@
-"""Correct plugins of six kinds. `tests/proofs/plugin_bugs.py` plants bugs in them."""
+"""Correct plugins of several kinds. `tests/proofs/plugin_bugs.py` plants bugs in them."""
 
 import errno
 import os
@@ -257,7 +257,18 @@ class Stripe(Translator):
             return Written(len(data), pre, (await first.fstat(call, fd)).iatt)
 
 
-CORRECT = (Cache, Compressor, Store, Retention, WriteOnce, NoCase, Stripe)
+class Sparsifier(Translator):
+    """Punch a hole where a write has put only zeros."""
+
+    async def writev(self, call, fd, data, offset, flags=0):
+        reply = await self.child.writev(call, fd, data, offset, flags)
+        if reply.count < 4096 or any(data) or (flags | fd.flags) & os.O_APPEND:
+            return reply
+        punched = await self.child.discard(call, fd, offset, reply.count)
+        return attrs.evolve(reply, post=punched.post)
+
+
+CORRECT = (Cache, Compressor, Store, Retention, WriteOnce, NoCase, Stripe, Sparsifier)
 
 
 def arguments(cls, directory):
