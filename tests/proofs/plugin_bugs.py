@@ -3,6 +3,8 @@
 import errno
 import zlib
 
+import attrs
+
 from tests.support.kit.plugins import Cache, Compressor, NoCase, Retention, Store, Stripe
 from volgraph import fail
 from volgraph.graph import ObjectsChanged, Placement, read_in_full
@@ -80,6 +82,14 @@ class CompressorReportsDamageAsEio(Compressor):
 class CompressorStripsZerosAsPadding(Compressor):
     def decode(self, header, index, stored):
         return super().decode(header, index, stored.rstrip(b"\0"))
+
+
+@found_by("contracts", "written_zeros_replace_data_and_extend_the_file")
+class CompressorSkipsZeros(Compressor):
+    async def writev(self, call, fd, data, offset, flags=0):
+        is_blank = len(data) >= 4096 and not any(data)
+        reply = await super().writev(call, fd, b"" if is_blank else data, offset, flags)
+        return attrs.evolve(reply, count=len(data)) if is_blank else reply
 
 
 # --- a store ----------------------------------------------------------------------------------------------------------

@@ -175,6 +175,11 @@ def made_by(factory: Callable[[Below], Translator], below: Below) -> Translator:
     raise TypeError(f"the factory must return a translator, not {top!r}: lambda disk: Meter('meter', [disk])")
 
 
+def own_paths(without: Iterable[str]) -> frozenset[str]:
+    """Return the keys of the argument `without` that name entries which the translator keeps in the root."""
+    return frozenset(key for key in without if key.rfind("/") == 0)
+
+
 def memory_brick() -> Translator:
     from volgraph.translators.storage.memory import Memory  # a crash test needs no translator
 

@@ -390,7 +390,7 @@ class Runner:
 
     async def _compare(self, volume: Volume, when: str) -> None:
         self.activity = f"reading {when}"
-        found = await read_tree(volume)
+        found = await read_tree(volume, ignored=self.subject.own_paths)
         for path in (*sorted(found.keys() - self.model.keys()), *sorted(self.model)):
             compare_item(path, found.get(path), self.model.get(path), when)
 
@@ -419,11 +419,11 @@ async def read_item(volume: Volume, path: str) -> Item | None:
     return Item(stat.S_IMODE(st.st_mode), data)
 
 
-async def read_tree(volume: Volume, directory: str = "") -> Tree:
-    """Read everything below a directory, except for the hidden entries that a translator may keep in the root."""
+async def read_tree(volume: Volume, directory: str = "", ignored: Collection[str] = ()) -> Tree:
+    """Read everything below a directory, except for the hidden and `ignored` entries of the root."""
     tree: Tree = {}
     for name in await volume.listdir(directory or "/"):
-        if (path := f"{directory}/{name}").startswith("/."):
+        if (path := f"{directory}/{name}").startswith("/.") or path in ignored:
             continue
         if (item := await read_item(volume, path)) is None:
             raise Violation("no-stale-reads", f"{path} is listed, but does not exist")

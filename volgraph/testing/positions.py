@@ -38,6 +38,8 @@ class Subject:
     allowed_errors: frozenset[int] = frozenset()
     key_file: str = ""
     """For the stacks with a cipher."""
+    own_paths: frozenset[str] = frozenset()
+    """The entries that the translator keeps in the root."""
 
     def over(self, below: Brick) -> Translator:
         """Build the translator, with a call of `below` for each child."""

@@ -17,7 +17,7 @@ from volgraph.graph import EVERYTHING, Translator, all_capabilities, children_fi
 from volgraph.translators import Posix
 
 from . import _options
-from ._common import Brick, CheckFailed, errnos_of, memory_brick, quiet, replay_call
+from ._common import Brick, CheckFailed, errnos_of, memory_brick, own_paths, quiet, replay_call
 from .conformance.catalog import contracts
 from .conformance.check import ORDERS, check_conformance
 from .in_mirror import run_scenarios
@@ -96,7 +96,7 @@ def check_translator(
     with tempfile.TemporaryDirectory(prefix="volgraph-", dir=temp_dir) as name, _options.nested(), quiet():
         scratch = Path(name).absolute()
         (scratch / "key").write_text("11" * 32)
-        subject = Subject(factory, brick, children, errnos_of(allowed_errors), str(scratch / "key"))
+        subject = Subject(factory, brick, children, errnos_of(allowed_errors), str(scratch / "key"), own_paths(without))
         _refuse_unusable(subject)
         checks = _Checks(subject, without, scratch, search._replace(replay=case))
         for stage in () if search.skipped else [replayed] if replayed else stages:
@@ -115,9 +115,9 @@ def _validated(without: Mapping[str, str]) -> Mapping[str, str]:
     __tracebackhide__ = True
     if not isinstance(without, Mapping):
         raise TypeError("give a reason for each exclusion: without={'two-clients': 'the reason'}")
-    known = (*STAGES, *map(str, contracts()), *OPERATIONS, LINKS)
+    known = (*STAGES, *map(str, contracts()), *OPERATIONS, LINKS, *own_paths(without))
     for key in without:
-        if key not in known and key.rfind("/") != 0:
+        if key not in known:
             (near,) = get_close_matches(key, known, n=1, cutoff=0.0)
             raise ValueError(f"without: {key!r} is not a stage, a contract or a kind of step; the nearest is {near!r}")
     return without
@@ -166,10 +166,11 @@ class _Checks:
 
     def _contracts(self, brick: Brick, orders: int) -> object:
         __tracebackhide__ = True
+        keys = {*map(str, contracts()), *self.subject.own_paths}
         return check_conformance(
             partial(self.subject.with_first, brick),
             brick=brick,
-            without={name: self.without[name] for name in map(str, contracts()) if name in self.without},
+            without={key: reason for key, reason in self.without.items() if key in keys},
             allowed_errors=self.subject.allowed_errors,
             **self._arguments(orders),
         )

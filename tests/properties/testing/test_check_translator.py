@@ -12,6 +12,7 @@ from volgraph.graph import Capability, Placement
 from volgraph.testing import CheckFailed, _options, check_translator
 from volgraph.testing.translator import STAGES
 from volgraph.translators import Afr, Shard
+from volgraph.translators.base import ChangeHook
 
 LEFT_OUT = {NoCase: {"leg", "served"}, Stripe: {"above-trash", "above-follower"}}
 
@@ -108,6 +109,20 @@ def test_refusal_fails_unless_it_is_allowed_or_skipped(key, case):
     assert "allowed_errors=[errno.EPERM]" in failure(over(WriteOnce), replay=case, allowed_errors=[errno.EDQUOT]).report
     assert check_translator(over(WriteOnce), replay=case, allowed_errors=[errno.EPERM]).passed
     assert "on purpose" in str(check_translator(over(WriteOnce), replay=case, without={key: "on purpose"}))
+
+
+@pytest.mark.parametrize(
+    "case", ["contracts: rename_replaces_what_stands_at_the_new_name", REFUSED["unlink"], REFUSED["above"]]
+)
+def test_own_entry_in_the_root_can_be_ignored(case):
+    class Logs(ChangeHook):
+        async def around(self, change, apply):
+            if change.removes:
+                await self.files.write_text("/log", change.fop)
+            return await apply()
+
+    assert "log" in failure(over(Logs), replay=case).report
+    assert check_translator(over(Logs), replay=case, without={"/log": "the last removal"}).passed
 
 
 @pytest.mark.parametrize(

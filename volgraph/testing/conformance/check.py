@@ -20,7 +20,18 @@ from volgraph.graph.class_checks import misspelt_fops
 from volgraph.graph.features import fast_paths
 
 from .. import _options
-from .._common import Brick, CheckFailed, Factory, errnos_of, memory_brick, quiet, refusal_hints, replay_call, stack_of
+from .._common import (
+    Brick,
+    CheckFailed,
+    Factory,
+    errnos_of,
+    memory_brick,
+    own_paths,
+    quiet,
+    refusal_hints,
+    replay_call,
+    stack_of,
+)
 from .catalog import contracts
 from .harness import LARGE, Broken, Contract, FopBench, NotApplicable, has_cluster
 
@@ -107,7 +118,7 @@ def check_conformance(
     - `backend` is `asyncio` or `trio`.
     - `only` lists the contracts to run, instead of those that apply.
     - `without` maps the names of contracts to skip to the reasons. A translator class can declare the same mapping as
-      its attribute `changed_contracts`.
+      its attribute `changed_contracts`. A key `/name` is an entry that the translator keeps in the root.
     - `disable` names the features to turn off on every node, or is `all`.
     - `allowed_errors` holds the errnos of deliberate refusals. A contract that meets one does not apply.
     - `examples` is the number of interleavings for each contract with concurrent callers, and `seed` selects them.
@@ -161,7 +172,7 @@ def run_contracts(
         for contract in chosen:
             try:
                 for each in bricks(contract):
-                    await contract.test(FopBench(stack_of(factory, each), large), disabled)
+                    await contract.test(FopBench(stack_of(factory, each), large, own_paths(skipped)), disabled)
             except NotApplicable as reason:
                 inapplicable[contract.name] = str(reason)
             except Exception as error:
@@ -203,7 +214,7 @@ def _skipped(classes: Iterable[type], without: Mapping[str, str], asked: Sequenc
     for source, reasons in {**declared, "without": without}.items():
         if not isinstance(reasons, Mapping):
             raise TypeError(f"give a reason for each skipped contract: {source}={{'its_name': 'the reason'}}")
-        _refuse_unknown(source, reasons, [*asked, *contracts()])
+        _refuse_unknown(source, sorted(reasons.keys() - own_paths(reasons)), [*asked, *contracts()])
         skipped |= reasons
     return skipped
 

@@ -11,7 +11,7 @@ import linecache
 import os
 import random
 import re
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from types import FrameType
@@ -179,10 +179,12 @@ def holds(truth: object, what: str) -> None:
 class FopBench:
     """Helpers that call the translator under test. Fds that a contract leaves open are closed when it finishes."""
 
-    def __init__(self, top: Translator, large: bytes = LARGE) -> None:
+    def __init__(self, top: Translator, large: bytes = LARGE, own_paths: Collection[str] = ()) -> None:
         self.top = top
         self.large = large
         """The contents for a large file."""
+        self.own_paths = own_paths
+        """The entries that the translator keeps in the root, which listings omit."""
         self.after_restart: Run | None = None
         """Set by a contract: its second half, which runs after the stack has been stopped and built again."""
         self.disks = FailingDisks()
@@ -294,7 +296,8 @@ class FopBench:
             entries += reply.entries
             end = reply.end
             offset = entries[-1].offset if entries else 0
-        return entries
+        omitted = {os.fsencode(path[1:]) for path in self.own_paths if fd.gfid == ROOT_GFID}
+        return [entry for entry in entries if entry.name not in omitted]
 
     async def names(self, gfid: Gfid = ROOT_GFID) -> list[bytes]:
         return sorted(entry.name for entry in await self.listed(gfid))
@@ -469,7 +472,7 @@ class Contract:
         if error is not None:
             raise error
         if bench.after_restart is not None:
-            await Contract(bench.after_restart).test(FopBench(rebuilt(top), bench.large), disable)
+            await Contract(bench.after_restart).test(FopBench(rebuilt(top), bench.large, bench.own_paths), disable)
 
     async def _run_on(self, bench: FopBench) -> None:
         """Wrap `run` in a coroutine, since it may return any kind of awaitable."""

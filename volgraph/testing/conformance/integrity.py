@@ -11,6 +11,7 @@ from typing import Any
 
 from volgraph.graph import Capability, Data, Fd, Graph, Loc, children_first
 from volgraph.graph.errors import DAMAGED
+from volgraph.graph.helpers import write_in_full
 from volgraph.graph.translator import is_exclusive
 from volgraph.translators.base.path_store import Objects, PathStore, StoreError, direct_access
 from volgraph.translators.storage.memory import Memory
@@ -36,6 +37,14 @@ async def _scattered_file(bench: FopBench) -> Fd:
     for offset in OFFSETS:
         await bench.top.writev(bench.call(), fd, DIGITS, offset)
     return fd
+
+
+@scale(needs=Capability.PARTIAL_WRITES)
+async def written_zeros_replace_data_and_extend_the_file(bench: FopBench) -> None:
+    """A translator may store zeros as a hole, but may not skip them."""
+    fd, zeros = await bench.opened(await bench.file(data=DIGITS)), bytes(1 << 16)
+    await write_in_full(bench.top, bench.call(), fd, zeros, 0)
+    same(await read(bench, fd), zeros, "contents")
 
 
 @scale(needs=Capability.PARTIAL_WRITES)

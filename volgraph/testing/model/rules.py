@@ -101,6 +101,9 @@ ALLOWED = (
     ),
     Allowed(("link",), (errno.EACCES,), (errno.EPERM,), "a link to a directory, in a forbidden one: both are wrong"),
     Allowed(("listxattr",), (0,), (errno.EACCES,), "a stack gets names and values together, and these are unreadable"),
+    Allowed(
+        ("scandir",), (errno.EACCES,), (0,), "without search permission, a stack lists names with blank attributes"
+    ),
     Allowed(("rename",), (errno.EBUSY,), PATH_ERRORS, "a missing object, and the root as its goal: both are wrong"),
     Allowed(
         ("rename",),
@@ -147,12 +150,9 @@ def _fits(allowed: Allowed, step: Step, plain: int, stack: int) -> bool:
     )
 
 
-def optional_mtime(step: Step, directory: PlainDirectory) -> int | None:
-    """Return a file's mtime if the step may either keep or update it, as a hole punched beyond the end does."""
-    if step[0] != "punch" or step[1] not in directory.files:
-        return None
-    st = os.fstat(directory.fd(step[1]))
-    return st.st_mtime_ns if step[2] >= st.st_size else None
+def may_be_ignored(step: Step, directory: PlainDirectory) -> bool:
+    """Return whether a step punches a hole beyond the end. That need not update the mtime or clear set-id bits."""
+    return step[0] == "punch" and step[1] in directory.files and step[2] >= os.fstat(directory.fd(step[1])).st_size
 
 
 def judge_sought(step: Step, plain: Outcome, stack: Outcome, directory: PlainDirectory) -> None:

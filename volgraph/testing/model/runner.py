@@ -33,7 +33,7 @@ from volgraph.volume import Volume
 from .. import _options
 from .._common import Brick, CheckFailed, Factory, errnos_of, memory_brick, stack_of
 from ..payloads import payload
-from .reference import SEEKS, PlainDirectory
+from .reference import SEEKS, PlainDirectory, Seen
 from .rules import (
     OPTIONAL,
     REFUSALS,
@@ -44,7 +44,7 @@ from .rules import (
     judge,
     judge_listings,
     judge_sought,
-    optional_mtime,
+    may_be_ignored,
     shown,
 )
 from .steps import (
@@ -120,9 +120,9 @@ class Machine:
         await volume.chown("/", os.geteuid(), os.getegid())
         await volume.chmod("/", 0o755)
         await volume.utime("/")
+        refused = _not_done_here(self.plain)
         self.owner_counts = os.geteuid() == 0 or await self._owner_counts(volume)
-        refused = set() if self.owner_counts else set(WHERE_OWNERS_COUNT)
-        refused |= _not_done_here(self.plain)
+        refused |= set() if self.owner_counts else set(WHERE_OWNERS_COUNT)
         self.possible = [each for each in OPERATIONS if each not in refused]
 
     async def _owner_counts(self, volume: Volume) -> bool:
@@ -177,10 +177,10 @@ class Machine:
         if stack.code in self.allowed_errors and step[0] != "close":
             await self._refused(step)
             return
-        mtime = optional_mtime(step, self.plain)
+        before = self.plain.fstat(step[1]) if may_be_ignored(step, self.plain) else None
         plain = self._on_plain(step)
-        if mtime is not None and (await self.stack.fstat(step[1])).mtime_ns == mtime:
-            self.plain.futime(step[1], mtime, mtime)
+        if before is not None and (await self._on_stack(("fstat", step[1]))).value == self.left_out.compared(before):
+            self._reset_attributes(step[1], before)
         self.tally.steps[step[0]] += 1
         self.tally.done[step[0]] += not plain.code
         await self._judge(step, plain, stack)
@@ -192,6 +192,11 @@ class Machine:
             self._steady[step[1]] = self.plain.entries_in(step[1])
         if self.plain.streams:
             judge_listings(self.plain, self.stack, self._steady)
+
+    def _reset_attributes(self, slot: int, before: Seen) -> None:
+        self.plain.fchmod(slot, before.mode & 0o7777)
+        if before.mtime_ns is not None:
+            self.plain.futime(slot, before.mtime_ns, before.mtime_ns)
 
     async def _refused(self, step: Step) -> None:
         """Skip a step on the directory. Raise `HalfDone` if the stack may have applied some of its fops."""
