@@ -362,6 +362,8 @@ class BlockTransform(Translator):
         return await self._change(call, fd, lambda file: file.resize(size))
 
     async def truncate(self, call: Call, loc: Loc, size: int) -> Changed:
+        if call.uid and not call.internal:  # through an anonymous fd, the owner may write to a read-only file
+            await self.child.access(call.with_xdata(None), loc, os.W_OK)
         return await self.ftruncate(call, Fd(loc.gfid, os.O_RDWR), size)
 
     async def setattr(self, call: Call, loc: Loc, new: NewAttributes) -> Changed:

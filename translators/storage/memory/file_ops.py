@@ -156,9 +156,9 @@ def ftruncate(self: MemoryNode, call: Call, fd: Fd, size: int) -> ReadyReply[Cha
 
 def _truncated(node: MemoryNode, call: Call, inode: Inode, size: int) -> ReadyReply[Changed]:
     pre = inode.iatt
+    node._resize(call, inode, size, node._now())
     if call.uid:
         drop_set_id(node, call, inode)
-    node._resize(call, inode, size, node._now())
     return node._changed(call, inode, pre)
 
 
