@@ -1,12 +1,14 @@
 """`check_translator` accepts correct plugins, finds planted bugs with its defaults, and honours declarations."""
 
 import errno
+from functools import partial
 
 import pytest
 
 from tests.proofs import plugin_bugs
 from tests.support.cases import soak
-from tests.support.kit.plugins import CORRECT, Compressor, NoCase, Store, Stripe, WriteOnce, arguments
+from tests.support.kit.plugins import CORRECT, Cache, Compressor, NoCase, Store, Stripe, WriteOnce, arguments
+from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_folder
 from volgraph import Translator, fail, testing
 from volgraph.graph import Capability, Placement
 from volgraph.testing import CheckFailed, _options, check_translator
@@ -166,6 +168,26 @@ def test_hole_beyond_the_end_may_keep_the_mtime():
     steps = "[('open', 1, b'f', 'xb', 420), ('utime', b'f', 1, 1, True), ('punch', 1, 1, 8192)]"
 
     assert testing.check_against_directory(over(Compressor), replay=steps).done["punch"] == 1
+
+
+ORDINARY_USER_CASES = (
+    "[('open', 0, b'f', 'xb', 0o444), ('truncate', b'f', 5)]",
+    "[('open', 0, b'f', 'xb', 0o4755), ('ftruncate', 0, -1), ('punch', 0, 1, 1)]",
+    "[('makedirs', b'd/e'), ('chmod', b'd', 0o400), ('scandir', b'd')]",
+    "[('mkdir', b'd', 0o311), ('setxattr', b'd', 'user.a', b'', 0, True)]",
+)
+
+
+@pytest.mark.parametrize("cls", [Cache, Compressor, WriteOnce])
+def test_directory_stage_passes_for_an_ordinary_user(cls):
+    with users_folder() as directory:
+        check = partial(check_translator, **arguments(cls, directory), temp_dir=directory)
+        check(replay="directory", examples=1)  # loads the modules, which that user may be unable to read
+
+        def run_all():
+            return str([check(replay=f"directory: {case}") for case in ("", *ORDINARY_USER_CASES)])
+
+        assert "steps" in in_a_process_of_its_own(run_all)
 
 
 def test_short_consistency_search_finds_a_cache_that_ignores_other_clients():

@@ -99,6 +99,9 @@ ALLOWED = (
         (errno.EISDIR, errno.ENOTDIR, errno.ENOTEMPTY),
         "an object of the wrong kind, and no permission: both are wrong",
     ),
+    Allowed(("truncate",), (errno.EISDIR, errno.EINVAL), (errno.EACCES,), "no file, and no permission: both are wrong"),
+    Allowed(("rename",), (errno.ENOTEMPTY,), (errno.EACCES,), "onto an ancestor, and no permission: both are wrong"),
+    Allowed(("getxattr",), (errno.EACCES,), (errno.ENODATA,), "no such attribute, and no permission: both are wrong"),
     Allowed(("link",), (errno.EACCES,), (errno.EPERM,), "a link to a directory, in a forbidden one: both are wrong"),
     Allowed(("listxattr",), (0,), (errno.EACCES,), "a stack gets names and values together, and these are unreadable"),
     Allowed(
@@ -111,7 +114,9 @@ ALLOWED = (
         (errno.ENAMETOOLONG,),
         "one impossible name, and another that is missing or cannot be reached: both are wrong",
     ),
-    Allowed(("rename",), (errno.ENOTEMPTY,), (errno.EISDIR,), "a file onto a full directory: both are wrong"),
+    Allowed(
+        ("rename",), (errno.ENOTEMPTY,), (errno.EISDIR, errno.ENOTDIR), "a file onto a full directory: both are wrong"
+    ),
     Allowed(("rename",), (errno.EINVAL,), (errno.ENOTDIR,), "a directory onto a file inside it: both are wrong"),
 )
 

@@ -142,7 +142,8 @@ class Machine:
         except OSError as error:
             if error.errno not in self.allowed_errors:
                 raise
-            os.close(os.open(self.plain.at(b"probe"), os.O_CREAT, 0))
+            await volume.chmod("/probe", 0o644)
+            self.plain.write_bytes(b"probe", b"")
 
     def scene(self, plan: Plan) -> Callable[[], Scene]:
         names, root = plan.names, os.geteuid() == 0
@@ -247,7 +248,8 @@ class Machine:
 
         That is the case if a path leaves the directory (a volume has nothing above its root), enters a brick's internal
         files, or is too long for the kernel. It is also the case if an unprivileged user would remove search permission
-        from the root, which would make the brick itself inaccessible.
+        from the root, which would make the brick itself inaccessible, or would list the xattrs of an unreadable
+        object, which a stack omits.
         """
         paths = _paths_of(step)
         if step[0] == "symlink" and (b".." in step[1] or RESERVED_IN_ROOT in step[1]):
@@ -258,6 +260,8 @@ class Machine:
             return True
         if step[0] == "chmod" and not step[2] & 0o100 and os.path.realpath(self.plain.at(step[1])) == self._real_root:
             return os.geteuid() != 0
+        if step[0] == "listxattr" and os.path.exists(at := self.plain.at(step[1])) and not os.access(at, os.R_OK):
+            return True
         if not self._lead_out and not any(b"/../" in path or RESERVED_IN_ROOT in path for path in paths):
             return False
         inside, reserved = self._real_root + b"/", self._real_root + b"/" + RESERVED_IN_ROOT + b"/"
