@@ -29,10 +29,10 @@ def failure(*args, **kwargs):
     return caught.value
 
 
-@pytest.mark.parametrize("seed", [0, *map(soak, range(1, 6))])
+@pytest.mark.parametrize(("examples", "seed"), [(1, 0), *(soak(4, seed) for seed in range(4))])
 @pytest.mark.parametrize("cls", CORRECT)
-def test_correct_plugin_passes(cls, seed, tmp_path):
-    stats = check_translator(**arguments(cls, tmp_path), seed=seed)
+def test_correct_plugin_passes(cls, examples, seed, tmp_path):
+    stats = check_translator(**arguments(cls, tmp_path), examples=examples, seed=seed)
 
     assert stats.left_out.keys() == LEFT_OUT.get(cls, set())
     assert {"contracts", "directory", "two-clients", "below-trash", "below-follower"} <= stats.passed.keys()

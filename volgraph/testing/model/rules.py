@@ -100,7 +100,12 @@ ALLOWED = (
         "an object of the wrong kind, and no permission: both are wrong",
     ),
     Allowed(("truncate",), (errno.EISDIR, errno.EINVAL), (errno.EACCES,), "no file, and no permission: both are wrong"),
-    Allowed(("rename",), (errno.ENOTEMPTY,), (errno.EACCES,), "onto an ancestor, and no permission: both are wrong"),
+    Allowed(
+        ("rename",),
+        (errno.ENOTEMPTY, errno.EINVAL),
+        (errno.EACCES,),
+        "one path inside the other, and no permission: both are wrong",
+    ),
     Allowed(("getxattr",), (errno.EACCES,), (errno.ENODATA,), "no such attribute, and no permission: both are wrong"),
     Allowed(("link",), (errno.EACCES,), (errno.EPERM,), "a link to a directory, in a forbidden one: both are wrong"),
     Allowed(("listxattr",), (0,), (errno.EACCES,), "a stack gets names and values together, and these are unreadable"),
