@@ -10,6 +10,7 @@ import errno
 import heapq
 import os
 import pwd
+import shlex
 import stat as mode_bits
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -21,7 +22,7 @@ import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, NewAttributes, Translator, fail
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.status import Remedy
+from volgraph.graph.status import SPEC, Remedy
 from volgraph.graph.status.text import with_remedies
 from volgraph.translators.features.trash import (
     ACL_KEYS,
@@ -34,6 +35,7 @@ from volgraph.translators.features.trash import (
     batch_name,
     batch_time,
     expired_time,
+    holds_overwritten,
     is_sealed,
     prefixes,
     remove_xattrs,
@@ -86,6 +88,8 @@ class RestoredItems(list[TrashItem]):
 
     left_out: Sequence[TrashItem] = ()
     """Items that stay in the trash: those not removed together with their directory, and outdated database journals."""
+    occupied: Sequence[TrashItem] = ()
+    """Removed items that stay in the trash because another file has their path."""
     inexact: Sequence[str] = ()
     """The new directories whose former permissions are unknown or could not be set. They give others no more access."""
 
@@ -95,7 +99,7 @@ async def list_items(
 ) -> list[TrashItem]:
     """Implement `Volume.list_trash`."""
     entries = _since((await _scan(volume, path, user)).entries, since)
-    return [entry.item for entry in entries if links or not entry.item.is_link]
+    return [entry.item for entry in entries if not entry.is_lost and (links or not entry.item.is_link)]
 
 
 async def restore(
@@ -109,7 +113,12 @@ async def restore(
     """Implement `Volume.restore_trash`."""
     scan = await _scan(volume, path, user)
     if not scan.entries:
-        raise OSError(errno.ENOENT, "Not in the trash", volume._caller.named(scan.top))
+        missing, backup = OSError(errno.ENOENT, "Not in the trash", volume._caller.named(scan.top)), f"{scan.top}~"
+        with suppress(OSError):  # the name may be too long
+            if await list_items(volume, backup, None, user):  # vim renames a file before it removes it
+                argv = "volgraph", "trash", "restore", SPEC, backup
+                with_remedies(missing, [Remedy("to restore an editor's backup of it", argv)])
+        raise missing
     plan = _plan(scan, None if as_of is None else _seconds(as_of))
     return await _Restorer(volume, scan, plan, None if to is None else _normal(to), on_error).run()
 
@@ -124,7 +133,7 @@ async def empty(volume: VolumeFiles, path: StrPath, older_than: float | None) ->
             with suppress(FileNotFoundError):  # it has just expired
                 await caller.wind(caller.top.unlink, caller.call, await scan.locate(entry))
     await scan.drop(entries)
-    return [entry.item for entry in entries]
+    return [entry.item for entry in entries if not entry.is_lost]
 
 
 def _normal(path: StrPath) -> str:
@@ -165,6 +174,13 @@ class _Entry:
     """None for a file."""
     is_trusted: bool
     """Whether it is the caller's own, or a sealed record."""
+    is_overwritten: bool
+    """Whether a newer version took its place. Always false in layout 1."""
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether it only records that a file was not kept."""
+        return self.record is not None and self.record.kind is RecordKind.LOST
 
     @property
     def order(self) -> tuple[float, str]:
@@ -189,6 +205,8 @@ class _Scan:
     """By location."""
     _records: set[str] = field(factory=set)
     """The locations of the directories that hold a record."""
+    _overwritten: set[Gfid] = field(factory=set)
+    """The directories that hold overwritten files."""
 
     async def listing(self, directory: Gfid) -> list[tuple[bytes, Iatt]]:
         return sorted((await with_attributes(self.volume._caller, directory)).whole(), key=lambda entry: entry[0])
@@ -201,7 +219,7 @@ class _Scan:
             path, loc, iatt = todo.pop()
             ahead = descent[path.count("/") :]
             try:
-                if path and (entry := await self._read(batch, path, loc, iatt)) and not ahead:
+                if (entry := await self._read(batch, path, loc, iatt)) and not ahead:
                     self.entries.append(entry)
                 if not iatt.is_dir:
                     continue
@@ -224,14 +242,17 @@ class _Scan:
         location, is_trusted = batch.location + path, batch.call.uid == self.volume._caller.call.uid
         ctime = iatt.ctime_ns / 1e9
         time = min(max(ctime, batch.start), batch.start + BATCH_SECONDS)
-        if not iatt.is_dir:
+        is_overwritten = loc.parent in self._overwritten
+        if path and not iatt.is_dir:
             mtime = iatt.mtime_ns / 1e9
             item = TrashItem(path, time, location, iatt.mode, iatt.uid, iatt.gid, iatt.size, mtime, batch.user)
-            return _Entry(item, batch, loc, ctime, None, is_trusted)
-        xattrs = await self._xattrs(iatt.gfid)
+            return _Entry(item, batch, loc, ctime, None, is_trusted, is_overwritten)
+        xattrs = await self.xattrs(iatt.gfid) if iatt.is_dir else {}
+        if holds_overwritten(xattrs):
+            self._overwritten.add(iatt.gfid)
         if path == self.top and (expired := expired_time(xattrs)) is not None:
             self.expired = max(self.expired, expired)
-        if (record := Record.read(xattrs)) is None:
+        if not path or (record := Record.read(xattrs)) is None:
             return None
         self._records.add(location)
         is_trusted = is_trusted or is_sealed(record, batch.user, path, xattrs)
@@ -242,12 +263,12 @@ class _Scan:
         time, is_link = max(record.time_ns / 1e9 or time, batch.start), record.kind is RecordKind.LINK
         mtime = record.mtime_ns / 1e9 if is_link else time
         item = TrashItem(path, time, location, record.mode, record.uid, record.gid, 0, mtime, batch.user, is_link)
-        entry = _Entry(item, batch, loc, time, record, is_trusted)
+        entry = _Entry(item, batch, loc, time, record, is_trusted, is_overwritten and not item.is_dir)
         if item.is_dir:
             self.removed.setdefault(path, []).append(entry)
         return entry
 
-    async def _xattrs(self, gfid: Gfid) -> Mapping[str, bytes]:
+    async def xattrs(self, gfid: Gfid) -> Mapping[str, bytes]:
         caller = self.volume._caller
         try:
             return (await caller.wind(caller.top.getxattr, caller.call, Loc(gfid), None)).values
@@ -347,6 +368,8 @@ class _Plan:
     chosen: dict[str, _Entry]
     """One version of each path."""
     left_out: list[_Entry] = field(factory=list)
+    lost: list[_Entry] = field(factory=list)
+    """The files that would have been chosen if the trash had kept them."""
     removal: _Entry | None = None
     """The removal of the directory `top`, if the restore undoes that."""
     is_incomplete: bool = False
@@ -357,26 +380,47 @@ def _plan(scan: _Scan, as_of: float | None) -> _Plan:
     versions = defaultdict[str, dict[int, list[_Entry]]](dict)
     for entry in _since(scan.entries, as_of):
         versions[entry.item.path].setdefault(entry.batch.user, []).append(entry)
-    plan = _Plan(as_of, {})
+    histories = dict[str, list[_Entry]]()
     for path, by_user in sorted(versions.items()):
         # A heal changes times, so they decide only between users, whose batches overlap.
         history = list(heapq.merge(*by_user.values(), key=lambda entry: entry.order))
         if all(entry.record and entry.record.time_ns for entry in history):  # these times are exact
             history.sort(key=lambda entry: entry.order)
-        plan.chosen[path] = history[-1 if as_of is None else 0]
+        histories[path] = history[::-1] if as_of is None else history  # the preferred version is first
+    plan = _Plan(as_of, {path: history[0] for path, history in histories.items()})
     removal = plan.chosen.get(scan.top)
     if as_of is None and removal is not None and removal.item.is_dir:
-        start = _start_of(removal, plan.chosen.values())
-        plan.removal, plan.is_incomplete = removal, scan.expired + BATCH_SECONDS >= start
-        scratch = {gfid for entry in plan.chosen.values() if entry.record for gfid in entry.record.scratch}
-        plan.left_out = [
-            entry
-            for entry in plan.chosen.values()
-            if _end_of(entry, removal) < start or entry.loc.gfid in scratch or _is_orphan(entry, scan, plan)
-        ]
-        for entry in plan.left_out:
-            del plan.chosen[entry.item.path]
+        _limit_to_removal(plan, scan, removal, histories)
+    plan.lost = [entry for entry in plan.chosen.values() if entry.is_lost]
+    for path in [entry.item.path for entry in plan.lost]:
+        kept = [entry for entry in histories[path] if not entry.is_lost]
+        if kept and plan.removal is None:
+            plan.chosen[path] = kept[0]
+        else:
+            del plan.chosen[path]
     return plan
+
+
+def _limit_to_removal(plan: _Plan, scan: _Scan, removal: _Entry, histories: Mapping[str, list[_Entry]]) -> None:
+    """Choose the tree as it was when it was removed, even where a path has been used again since."""
+    for path, history in histories.items():
+        removed = (each for each in history if not each.is_overwritten and scan.removal_of(scan.top, each))
+        plan.chosen[path] = next(removed, history[0])
+    later = [history[0] for path, history in histories.items() if history[0] is not plan.chosen[path]]
+    start = _start_of(removal, plan.chosen.values())
+    plan.removal, plan.is_incomplete = removal, scan.expired + BATCH_SECONDS >= start
+    scratch = {gfid for entry in plan.chosen.values() if entry.record for gfid in entry.record.scratch}
+    unrelated = [
+        entry
+        for entry in plan.chosen.values()
+        if entry.is_overwritten
+        or _end_of(entry, removal) < start
+        or entry.loc.gfid in scratch
+        or _is_orphan(entry, scan, plan)
+    ]
+    for entry in unrelated:
+        del plan.chosen[entry.item.path]
+    plan.left_out = [entry for entry in (*unrelated, *later) if not entry.is_lost]
 
 
 def _end_of(entry: _Entry, removal: _Entry) -> float:
@@ -414,6 +458,21 @@ def _permissions(removal: _Entry | None) -> object:
     return record.mode, record.uid, record.gid, *map(record.xattrs.get, ACL_KEYS)
 
 
+def _admits_more(present: Iatt, acl: bytes | None, former: Record, user: int) -> bool:
+    """Return whether a directory may give anyone but root and `user` access that the removed one denied."""
+    if present.mode & ~former.mode & 0o077:
+        return True
+    former_acl = former.xattrs.get(ACL_KEYS[0])
+    if former_acl is None and former.mode & 0o055 == 0o055 and not present.mode & 0o020:  # everyone could read it
+        return False
+    has_other_members = bool(present.mode & 0o077) and (present.gid, acl) != (former.gid, former_acl)
+    return has_other_members or present.uid not in (0, user, former.uid)
+
+
+class _WouldExpose(Exception):
+    """A recreated directory is less private than the one that held an item. The argument is its original path."""
+
+
 # --- restoring --------------------------------------------------------------------------------------------------------
 
 
@@ -432,6 +491,10 @@ class _Restorer:
     """The chosen entries at or below each path."""
     _reached: dict[tuple[int, str], Gfid] = field(init=False, factory=dict)
     """By uid and original path, the destination directories that this user has been able to look up."""
+    _made: set[Gfid] = field(init=False, factory=set)
+    _existing: dict[Gfid, tuple[Iatt, bytes | None]] = field(init=False, factory=dict)
+    """The destination directories that this restore has not made, with their access ACLs."""
+    _occupied: list[TrashItem] = field(init=False, factory=list)
     _final_modes: list[tuple[Call, Gfid, int]] = field(init=False, factory=list)
     """The modes that deny a directory's owner access, and so are set last."""
     _restored: dict[str, _Entry] = field(init=False, factory=dict)
@@ -452,13 +515,15 @@ class _Restorer:
         return self.volume._caller.call
 
     async def run(self) -> RestoredItems:
-        plan, has_failed = self.plan, False
+        plan, has_failed, exposing = self.plan, False, set[str]()
         await self._prepare()
         try:
             for entry in sorted(plan.chosen.values(), key=lambda entry: entry.item.is_link):
                 try:
                     if await self._restore(entry):
                         self._restored[entry.item.path] = entry
+                except _WouldExpose as directory:
+                    exposing.add(str(directory))
                 except OSError as error:
                     has_failed = True
                     self._report(self._explained(error, entry))
@@ -466,16 +531,37 @@ class _Restorer:
             for call, gfid, mode in reversed(self._final_modes):
                 await self._top.setattr(call, Loc(gfid), NewAttributes(mode))
         done = [entry for entry in self._restored.values() if entry is not plan.removal]
-        if plan.removal is not None and not has_failed:  # a retry needs the record to leave out the same items
-            done.append(plan.removal)
+        conflicts = await self._conflicts(exposing)
+        if self._restored and not has_failed and not conflicts:  # a retry needs these records for the same result
+            done += plan.lost if plan.removal is None else [*plan.lost, plan.removal]
         await self.scan.drop(done)
         if plan.is_incomplete:
             self._add_loss("Part of this directory has expired from the trash", self.scan.top)
-        for loss in self._losses:
-            self._report(loss)
+        for entry in plan.lost:
+            self._add_loss("Removed without being kept in the trash", entry.item.path)
+        for problem in (*conflicts, *self._losses):
+            self._report(problem)
         items = RestoredItems(self._restored[path].item for path in sorted(self._restored))
         items.left_out, items.inexact = [entry.item for entry in plan.left_out], self._inexact
+        items.occupied = self._occupied
         return items
+
+    async def _conflicts(self, exposing: set[str]) -> list[OSError]:
+        """Return the errors for the paths that were recreated. The first has a hint for all."""
+        found = [
+            (errno.EACCES, "Not restored: this directory gives more access than the removed one", path)
+            for path in sorted(exposing)
+        ]
+        if self.plan.removal is not None:
+            found += [(errno.EEXIST, "Not restored: another file has this name", item.path) for item in self._occupied]
+        errors = [OSError(code, text, self.volume._caller.named(self._destination(path))) for code, text, path in found]
+        if errors:
+            unused = self._destination(min([self.scan.top, *exposing])) + ".restored"
+            while await self.volume.exists(unused):
+                unused += "_"
+            hint = f"the rest is still in the trash; repeat the command with --to {shlex.quote(unused)}"
+            with_remedies(errors[0], [Remedy(hint)])
+        return errors
 
     async def _prepare(self) -> None:
         for path, entry in self.plan.chosen.items():
@@ -523,7 +609,7 @@ class _Restorer:
         """Put an item back. Return False if it stays in the trash."""
         item, call = entry.item, self._actor(entry, entry.item.path)
         with suppress(FileNotFoundError):  # as the caller: the user needs no access to what stays
-            if not self._replaces(item, await self.volume._find(self._destination(item.path), False)):
+            if self._yields_to(entry, await self.volume._find(self._destination(item.path), False)):
                 return False
         if item.is_dir:
             await self._directory(entry, item.path)
@@ -538,7 +624,7 @@ class _Restorer:
         parent, name = os.path.split(item.path)
         place = Loc(parent=await self._directory(entry, parent), name=os.fsencode(name))
         if (present := await self._lookup(call, place)) is not None:
-            if present.gfid == gfid or not self._replaces(item, present):
+            if present.gfid == gfid or self._yields_to(entry, present):
                 return False
             place.gfid, call = present.gfid, entry.batch.call
         if item.is_link:
@@ -546,6 +632,15 @@ class _Restorer:
         else:
             await self._top.rename(call, await self.scan.locate(entry), place)  # the trash keeps what this replaces
         self._live.add(gfid)
+        return True
+
+    def _yields_to(self, entry: _Entry, present: Iatt) -> bool:
+        """Return whether an item stays in the trash because its path exists, and note it if that hides a removal."""
+        if self._replaces(entry.item, present):
+            return False
+        is_back = present.is_dir if entry.item.is_dir else present.gfid == (entry.record or entry.loc).gfid
+        if self.plan.as_of is None and not is_back and not entry.is_overwritten:
+            self._occupied.append(entry.item)
         return True
 
     def _replaces(self, item: TrashItem, present: Iatt) -> bool:
@@ -583,7 +678,12 @@ class _Restorer:
                 if not found.is_dir:
                     raise fail(errno.ENOTDIR)
                 self._reached[call.uid, each] = found.gfid
+                if found.gfid not in self._made:
+                    self._existing[found.gfid] = found, (await self.scan.xattrs(found.gfid)).get(ACL_KEYS[0])
             gfid = self._reached[call.uid, each]
+            removal = self.scan.removal_of(each, entry) if gfid in self._existing else None
+            if removal and removal.record and _admits_more(*self._existing[gfid], removal.record, entry.batch.user):
+                raise _WouldExpose(each)
         return gfid
 
     async def _make_directory(self, call: Call, loc: Loc, path: str) -> Iatt:
@@ -592,6 +692,7 @@ class _Restorer:
             await self._top.access(call, Loc(loc.parent), os.W_OK | os.X_OK)
         made = (await self._top.mkdir(self._making(self._own), loc, 0o700, 0)).iatt
         await remove_xattrs(self._top, self._own, made.gfid, ACL_KEYS)  # inherited from its parent
+        self._made.add(made.gfid)
         entries = self._below[path]
         removals = list(dict.fromkeys(self.scan.removal_of(path, entry) for entry in entries))
         removal = removals[0] if len(set(map(_permissions, removals))) == 1 else None

@@ -168,7 +168,8 @@ class Volume(VolumeFiles):
         trash. Raise ENOENT if the trash has nothing for `path`, and EOPNOTSUPP if the volume has no trash.
 
         If `path` is a removed directory, files that were removed long before it are left out. If part of it has
-        expired, the rest is restored, and the error is ENOENT.
+        expired or was not kept, the rest is restored, and the error is ENOENT. It is EEXIST for a path that another
+        file has taken, and EACCES for a directory that was recreated with wider access.
 
         - `user`: only the items of this uid. By default root restores those of all users, with their permissions.
         - `as_of`: restore each path to the first version that was lost after this time. This is not a snapshot: later

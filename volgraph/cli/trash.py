@@ -105,10 +105,16 @@ async def _restore(args: argparse.Namespace, volume: Volume, spec: SpecWords, pa
         complain(error, spec)
     for directory in items.inexact:
         report(f"{quoted(directory)}: its former owner or permissions could not be restored, so access may be narrower")
+    if items.occupied and not any(isinstance(error, FileExistsError) for error in errors):
+        latest = max(items.occupied, key=lambda item: item.time)
+        hint = Remedy("to restore one, name its path; the present file then goes to the trash")
+        report(
+            f"left out {_count(items.occupied)} whose path exists again, most recently {quoted(latest.path)}", [hint]
+        )
     if items.left_out:
         hint = Remedy(f"to restore one, name its path from: {spec.command('trash', 'list', after=path)}")
-        report(f"left out {_count(items.left_out)} from earlier removals", [hint])
-    elif not items and not errors:
+        report(f"left out {_count(items.left_out)} from earlier or later changes", [hint])
+    elif not items and not errors and not items.occupied:
         reason = "nothing there is missing" if args.as_of is None else "nothing there was lost since that time"
         hint = Remedy(f"name a file or choose a time from: {spec.command('trash', 'list', after=path)}")
         report(f"{quoted(path)}: {reason}", [hint])

@@ -102,3 +102,30 @@ def test_restore_counts_left_out_items_and_fails_for_a_lost_link(notes):
     assert done.returncode == 1
     assert "/p/link" in done.stderr
     assert "1 item" in done.stderr
+
+
+@pytest.mark.parametrize("mode", [0o700, 0o755])
+def test_hint_for_a_recreated_path_keeps_both_files(notes, tmp_path, mode):
+    with volgraph.open_sync("notes.vol") as vol:
+        vol.mkdir("/p", 0o700)
+        vol.write_text("/p/app.db", "real")
+        vol.write_text("/p/other", "other")
+        vol.rmtree("/p")
+        vol.mkdir("/p", mode)
+        vol.write_text("/p/app.db", "new")
+
+    assert "/p/app.db" in trash("restore", "notes.vol", "/").stderr
+    done = trash("restore", "notes.vol", "/p")
+    assert done.returncode == 1
+    assert "/p/app.db" in done.stderr
+    assert trash("restore", "notes.vol", "/p", *re.search("--to .*", done.stderr)[0].split()).returncode == 0
+    assert [(tmp_path / "a" / each / "app.db").read_text() for each in ("p", "p.restored/p")] == ["new", "real"]
+
+
+def test_hint_names_the_backup_file_of_an_editor(notes):
+    with volgraph.open_sync("notes.vol") as vol:
+        vol.write_text("/n.txt~", "old")
+        vol.unlink("/n.txt~")
+
+    hint = trash("restore", "notes.vol", "/n.txt").stderr.partition("run: volgraph trash")[2]
+    assert paths(*shlex.split(hint)) == ["/n.txt~"]

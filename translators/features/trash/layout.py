@@ -1,7 +1,8 @@
 """The stored format of the trash.
 
 A file is stored at `/.trashcan/UID/BATCH/its/own/path`. `UID` is the user who made the change. A batch is named after
-its start, and lasts a minute or until a path comes up twice.
+its start, and lasts a minute or until a path comes up twice. Overwritten and removed files never share a directory
+of a batch.
 
 A removal that leaves no file behind is stored at its path as a directory with a `Record` in an xattr. Readers of
 layout 1 know only `REMOVED_DIRECTORY_KEY`. They ignore other directories, and expire them with their batch.
@@ -39,8 +40,10 @@ SEAL_KEY = "trusted.volgraph.trash-seal"
 """The SHA-256 of a record with its user and path."""
 EXPIRED_KEY = "user.volgraph.expired"
 """On a directory in a batch: the version, a space, and the name of the latest batch to have lost items below it."""
+OVERWRITTEN_KEY = "user.volgraph.overwritten"
+"""On a directory in a batch whose files and links were overwritten or replaced, not removed: the version."""
 VERSION = 2
-"""The layout that introduced the last three keys. Values of any other version are ignored."""
+"""The layout that introduced the last four keys. Values of any other version are ignored."""
 RECORD_BYTES_MAX = 3000  # ext4 has one block for all xattrs of an object
 
 UNKNOWN_PATHS = "/.unknown"
@@ -79,6 +82,10 @@ def expired_time(xattrs: Mapping[str, bytes]) -> float | None:
     return batch_time(name) if version == str(VERSION) else None
 
 
+def holds_overwritten(xattrs: Mapping[str, bytes]) -> bool:
+    return xattrs.get(OVERWRITTEN_KEY) == b"%d" % VERSION
+
+
 def prefixes(path: str) -> list[str]:
     """Return `/a` and `/a/b` for `/a/b`."""
     return [path[: match.end()] for match in re.finditer(r"/[^/]+", path)]
@@ -91,6 +98,8 @@ class RecordKind(StrEnum):
     """One of several names of the file `gfid` was removed."""
     COPY = "copy"
     """The file that this record is named after was copied to `gfid` and removed. Its `LINK` records follow."""
+    LOST = "lost"
+    """A file was removed without being kept."""
 
 
 @attrs.frozen

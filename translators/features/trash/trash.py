@@ -51,8 +51,10 @@ from .layout import (
     BATCH_SECONDS,
     DIRECTORY_KEY,
     KEPT_XATTRS,
+    OVERWRITTEN_KEY,
     ROOT,
     UNKNOWN_PATHS,
+    VERSION,
     Record,
     RecordKind,
     batch_name,
@@ -95,9 +97,12 @@ class _Batch:
     """By original path. That of the batch itself is empty."""
     items: set[str] = attrs.field(factory=set)
     """The paths of its files and records. Nothing is added at or below them."""
+    overwritten: dict[str, bool] = attrs.field(factory=dict)
+    """By directory, whether its files were overwritten or removed."""
 
-    def has_place_for(self, path: str, is_dir: bool) -> bool:
-        return self.items.isdisjoint(prefixes(path)) and (is_dir or path not in self.directories)
+    def has_place_for(self, path: str, is_dir: bool, overwritten: bool) -> bool:
+        is_like_siblings = self.overwritten.get(path.rpartition("/")[0], overwritten) == overwritten
+        return self.items.isdisjoint(prefixes(path)) and (is_dir or (is_like_siblings and path not in self.directories))
 
 
 @attrs.frozen
@@ -254,6 +259,8 @@ class Trash(ChangeHook, Placed):
     _copied: dict[Gfid, _Interval] = attrs.field(init=False, factory=dict, repr=False)
     """The running intervals, oldest first."""
     _scratch: _ScratchFiles = attrs.field(init=False, factory=_ScratchFiles, repr=False)
+    _unrecorded: dict[str, tuple[Call, Record]] = attrs.field(init=False, factory=dict, repr=False)
+    """By path, the records that could not be stored. They are retried when a directory above them is removed."""
     _last_name_us: int = attrs.field(init=False, default=0, repr=False)
     _unchecked_bytes: int = attrs.field(init=False, default=0, repr=False)
     """How much may still be written before the free space is checked."""
@@ -379,7 +386,7 @@ class Trash(ChangeHook, Placed):
             return False
         if self._is_in_trash(change.source):  # a restore must not lose what it replaces
             return not old.is_dir and not self._is_in_trash(path)
-        if self._is_excluded(path) or (self.trash_max_filesize is not None and old.size > self.trash_max_filesize):
+        if self._is_excluded(path):
             return False
         target, is_temporary = change.target, _matches(path, self.temporary)
         if change.fop == "unlink":
@@ -395,6 +402,14 @@ class Trash(ChangeHook, Placed):
             return not (is_temporary and self._has_written(target))
         return not is_temporary and self._is_copy_due(target, old.gfid)
 
+    def _exceeded_limit(self, change: Change, old: Iatt) -> str | None:
+        """Return the option by which a file is too large to keep."""
+        if self._is_in_trash(change.source):
+            return None
+        if self.trash_max_filesize is not None and old.size > self.trash_max_filesize:
+            return "trash-max-filesize"
+        return "max-copy-size" if change.size is not None and old.size > self.max_copy_size else None
+
     async def around(self, change: Change, apply: Callable[[], Awaitable[R]]) -> R:
         old = change.old
         if old is None:
@@ -406,9 +421,9 @@ class Trash(ChangeHook, Placed):
             reply = await self._remove_directory(change.call, old, path, apply)
         elif change.size is None and not change.removes:  # a link in the trash would count in st_nlink
             reply = await apply()
-            await self._add_record(change.call, path, self._new_record(RecordKind.LINK, old))
-        elif change.size is not None and old.size > self.max_copy_size:
-            reply = await self._without_keeping(change, apply, "it is larger than max-copy-size")
+            await self._add_record(change.call, path, self._new_record(RecordKind.LINK, old), change.fop != "unlink")
+        elif limit := self._exceeded_limit(change, old):
+            reply = await self._without_keeping(change, apply, f"it is larger than {limit}")
             self._copied.setdefault(old.gfid, _Interval(self.seams.clock.monotonic()))  # limits the warnings
         else:
             try:
@@ -423,6 +438,9 @@ class Trash(ChangeHook, Placed):
         reply = await apply()
         if not self._is_in_trash(change.path):
             log.warning("%s: %r was not kept in the trash: %s", self.name, change.path or change.target, reason)
+        if change.fop == "unlink" and change.path and not change.call.internal and not self._is_excluded(change.path):
+            record = Record(RecordKind.LOST, self.seams.clock.time_ns(), NULL_GFID, mode_bits.S_IFREG, 0, 0)
+            await self._add_record(change.call, change.path, record)
         return reply
 
     # --- how it is kept -----------------------------------------------------------------------------------------------
@@ -447,7 +465,7 @@ class Trash(ChangeHook, Placed):
         else:
             put = partial(self._copy if by_copy else self._link, old)
             needed = min(old.blocks * 512, self.max_copy_size) if by_copy else 0
-            batch, item, kept = await self._store(call, path, put, needed=needed)
+            batch, item, kept = await self._store(call, path, put, needed=needed, overwritten=change.fop != "unlink")
             try:
                 reply = await apply()
             except OSError as error:
@@ -601,22 +619,34 @@ class Trash(ChangeHook, Placed):
         record = attrs.evolve(self._new_record(RecordKind.DIRECTORY, old), scratch=scratch).with_xattrs(xattrs)
         if xattrs is None or any(key.startswith(KEPT_XATTRS) for key in xattrs.keys() - record.xattrs.keys()):
             log.warning("%s: xattrs of %r were not kept in the trash: too large or unreadable", self.name, path)
+        await self._retry_records(path)
         await self._add_record(call, path, record)
         return reply
 
     def _new_record(self, kind: RecordKind, old: Iatt) -> Record:
         return Record.of(kind, self.seams.clock.time_ns(), old)
 
-    async def _add_record(self, call: Call, path: str, record: Record) -> None:
+    async def _add_record(self, call: Call, path: str, record: Record, overwritten: bool = False) -> None:
         """Record a removal that has succeeded. It has destroyed no contents, so a failure here is only logged."""
 
         def put(home: Gfid, place: Loc) -> Awaitable[None]:
             return write_record(self.child, ROOT, place, record, call.uid, path)
 
         try:
-            await self._store(call, path, put, record.kind)
+            await self._store(call, path, put, record.kind, overwritten=overwritten)
         except (OSError, _CannotKeep) as error:
             log.warning("%s: the removal of %r was not recorded in the trash: %s", self.name, path, error)
+            if not overwritten:
+                _remember(self._unrecorded, path, (call, record))
+
+    async def _retry_records(self, directory: str) -> None:
+        """Store the failed records below a directory, whose removal may have freed the space for them."""
+        for path in [each for each in self._unrecorded if each.startswith(f"{directory}/")]:
+            if pending := self._unrecorded.pop(path, None):
+                call, record = pending
+                await self._add_record(call, path, record)
+            if path in self._unrecorded:
+                return
 
     # --- batches ------------------------------------------------------------------------------------------------------
 
@@ -627,6 +657,7 @@ class Trash(ChangeHook, Placed):
         put: Callable[[Gfid, Loc], Awaitable[R]],
         kind: RecordKind | None = None,
         needed: int = 0,
+        overwritten: bool = False,
     ) -> tuple[_Batch, Loc, R]:
         """Call `put` with the caller's directory and the place for `path`. Return the batch, place and result.
 
@@ -634,7 +665,7 @@ class Trash(ChangeHook, Placed):
         """
 
         async def attempt() -> tuple[_Batch, Loc, R]:
-            batch, place = await self._reserve(call, path, kind)
+            batch, place = await self._reserve(call, path, kind, overwritten)
             return batch, place, await put(batch.home, place)
 
         try:
@@ -653,17 +684,23 @@ class Trash(ChangeHook, Placed):
                 raise
             raise _CannotKeep("the volume is full") from error
 
-    async def _reserve(self, call: Call, path: str, kind: RecordKind | None) -> tuple[_Batch, Loc]:
+    async def _reserve(self, call: Call, path: str, kind: RecordKind | None, overwritten: bool) -> tuple[_Batch, Loc]:
         """Return a batch and a free entry for `path` in it. For a record, create a directory there and return that."""
         parent, is_dir = path if kind else path.rpartition("/")[0], kind is RecordKind.DIRECTORY
         async with self.locked(f"user {call.uid}"):
             batch = self._batches.get(call.uid)
-            if batch is None or self.seams.clock.monotonic() >= batch.ends or not batch.has_place_for(path, is_dir):
+            if (
+                batch is None
+                or self.seams.clock.monotonic() >= batch.ends
+                or not batch.has_place_for(path, is_dir, overwritten)
+            ):
                 batch = await self._begin_batch(call)
             for each in prefixes(parent):
                 if each not in batch.directories:
                     above, _, name = each.rpartition("/")
                     batch.directories[each] = await self._mkdir(call, batch.directories[above], name)
+            if not is_dir:
+                await self._classify(batch, path.rpartition("/")[0], overwritten)
             batch.items.add(path)
         directory = batch.directories[parent]
         try:  # the user may have restored this directory with `mv`
@@ -673,6 +710,16 @@ class Trash(ChangeHook, Placed):
         if not is_in_place:
             raise fail(errno.ESTALE, batch.path + parent)
         return batch, Loc(directory) if kind else Loc(parent=directory, name=os.fsencode(os.path.basename(path)))
+
+    async def _classify(self, batch: _Batch, directory: str, overwritten: bool) -> None:
+        """Dedicate a directory of a batch to overwritten files, or to removed ones."""
+        if overwritten and directory not in batch.overwritten:
+            try:
+                await self.child.setxattr(ROOT, Loc(batch.directories[directory]), {OVERWRITTEN_KEY: b"%d" % VERSION})
+            except OSError as error:
+                if error.errno != errno.EOPNOTSUPP:
+                    raise
+        batch.overwritten[directory] = overwritten
 
     async def _begin_batch(self, call: Call) -> _Batch:
         if not self._batches:  # a short-lived process never reaches the periodic expiry

@@ -442,6 +442,21 @@ async def test_rm_works_if_the_trash_cannot_grow(caplog):
         assert "/f" in caplog.text
 
 
+@pytest.mark.parametrize("failing", ["rename", "mkdir"])
+async def test_restore_reports_a_file_that_a_full_volume_could_not_keep(failing):
+    full = Refusing("full", [Memory("brick")])
+    async with opened(full) as vol:
+        await vol.mkdir("/d")
+        await vol.write_bytes("/d/f", b"x")
+        full.errors[failing] = errno.ENOSPC
+        await vol.unlink("/d/f")
+        full.errors.clear()
+        await vol.rmdir("/d")
+
+        with pytest.raises(FileNotFoundError, match="/d/f"):
+            await vol.restore_trash("/d")
+
+
 # --- specs and positions ----------------------------------------------------------------------------------------------
 
 

@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.trash import ACCESS, DEFAULT, acl, kept, snapshot
+from tests.support.trash import ACCESS, DEFAULT, LOSSES, acl, kept, snapshot
 from volgraph import testing
 from volgraph.graph import Call, Fd
 from volgraph.translators import Memory, Trash, Unify
@@ -147,6 +147,50 @@ async def test_file_restored_through_a_link_does_not_expire_with_its_older_item(
         assert await kept(vol) == [("/p/film", b"film")]
 
 
+@pytest.mark.parametrize("is_linked", [False, True])
+@pytest.mark.parametrize("loss", sorted(LOSSES.keys() - {"unlink"}))
+async def test_overwritten_version_is_not_part_of_a_removed_tree(loss, is_linked):
+    async with opened() as vol:
+        await vol.write_bytes("/p/a", b"old")
+        if is_linked:
+            await vol.link("/p/a", "/link")
+        await LOSSES[loss](vol, "/p/a")
+        await vol.rename("/p/a", "/p/b")
+        before = await snapshot(vol)
+        await vol.rmtree("/p")
+        await vol.restore_trash("/p")
+
+        assert await snapshot(vol) == before
+
+
+async def test_recreated_file_is_reported_and_does_not_supersede_the_removed_one():
+    async with opened() as vol:
+        for name in ("db", "db-wal", "other"):
+            await vol.write_bytes(f"/p/{name}", b"real")
+        await vol.rmtree("/p")
+        await anyio.sleep(1)
+        await vol.mkdir("/p")
+        await vol.mknod("/p/db")
+
+        assert await errors_of(vol, "/p") == [errno.EEXIST]
+        assert sorted(await vol.listdir("/p")) == ["db", "other"]
+        await vol.unlink("/p/db")
+        assert [item.size for item in (await vol.restore_trash("/p")).left_out] == [0]
+        assert await vol.read_bytes("/p/db") == await vol.read_bytes("/p/db-wal") == b"real"
+
+
+async def test_file_above_max_filesize_is_logged_and_reported(caplog):
+    async with opened(trash_max_filesize=4) as vol:
+        for name, contents in ("big", b"old"), ("big", b"large"), ("small", b"x"), ("linked", b"large"):
+            await vol.write_bytes(f"/p/{name}", contents)
+        await vol.link("/p/linked", "/link")
+        await vol.rmtree("/p")
+
+        assert "/p/big" in caplog.text
+        assert await errors_of(vol, "/p") == [errno.ENOENT]
+        assert sorted(await vol.listdir("/p")) == ["linked", "small"]
+
+
 # --- permissions ------------------------------------------------------------------------------------------------------
 
 
@@ -163,6 +207,26 @@ async def test_unknown_parent_and_new_destination_are_private():
         await vol.restore_trash("/p/d/g", to="/rescued")
         assert await access_of(vol, "/p/d") == await access_of(vol, "/rescued") == (0, 0o700)
         assert {ACCESS, DEFAULT}.isdisjoint(await vol.listxattr("/p/d"))
+
+
+@pytest.mark.parametrize("path", ["/", "/p/d", "/p/d/f"])
+@pytest.mark.parametrize("difference", ["mode", "owner", "group", "acl"])
+async def test_nothing_is_restored_into_a_directory_recreated_with_wider_access(difference, path):
+    async with opened() as vol:
+        await vol.mkdir("/p/d", 0o750)
+        await vol.write_bytes("/p/d/f", b"secret")
+        await vol.rmtree("/p/d")
+        await vol.mkdir("/p/d")
+        if difference == "acl":
+            await vol.setxattr("/p/d", ACCESS, acl(BOB))
+        await vol.chmod("/p/d", 0o755 if difference == "mode" else 0o750)
+        await vol.chown("/p/d", BOB if difference == "owner" else 0, BOB if difference == "group" else 0)
+
+        assert await errors_of(vol, path) == [errno.EACCES]
+        assert await vol.listdir("/p/d") == []
+        await vol.chown("/p/d", 0, 0)
+        await vol.chmod("/p/d", 0o700)
+        assert [item.path for item in await vol.restore_trash(path)] == ["/p/d/f"]
 
 
 async def test_copy_does_not_inherit_an_acl():
