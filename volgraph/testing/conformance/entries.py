@@ -205,9 +205,9 @@ async def makers_set_the_xattrs_of_their_xdata(bench: FopBench) -> None:
     gfid = (await bench.top.mkdir(call, at(ROOT_GFID, b"d"), 0o755, 0)).iatt.gfid
     fd = bench.new_fd()
     made = await bench.top.create(bench.making(xattrs=xattrs), at(ROOT_GFID, b"f"), os.O_RDWR, 0o644, 0, fd)
-    for each in (gfid, made.iatt.gfid):
+    for fop, each in (("mkdir", gfid), ("create", made.iatt.gfid)):
         found = (await bench.top.getxattr(bench.call(), Loc(each), None)).values
-        same({key: found.get(key) for key in xattrs}, xattrs, "xattrs")
+        same({key: found.get(key) for key in xattrs}, xattrs, f"xattrs from the xdata of {fop}")
 
 
 @names()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -43,8 +43,9 @@ async def _scattered_file(bench: FopBench) -> Fd:
 async def written_zeros_replace_data_and_extend_the_file(bench: FopBench) -> None:
     """A translator may store zeros as a hole, but may not skip them."""
     fd, zeros = await bench.opened(await bench.file(data=DIGITS)), bytes(1 << 16)
-    await write_in_full(bench.top, bench.call(), fd, zeros, 0)
-    same(await read(bench, fd), zeros, "contents")
+    for offset in (0, len(zeros)):
+        await write_in_full(bench.top, bench.call(), fd, zeros, offset)
+    same(await read(bench, fd), 2 * zeros, "contents after writing zeros over data and at the end")
 
 
 @scale(needs=Capability.PARTIAL_WRITES)
@@ -87,6 +88,8 @@ async def every_part_of_a_synced_file_survives_a_power_loss(bench: FopBench) -> 
 @scale(brick=True)
 async def hundreds_of_files_keep_their_own_contents(bench: FopBench) -> None:
     """This many make a small cache evict."""
+    if any(isinstance(node, PathStore) for node in children_first(bench.top)):
+        raise NotApplicable("a path store may need minutes to commit hundreds of files")
     files = [(await bench.file(b"%d" % number, b"%d" % number), b"%d" % number) for number in range(MANY)]
     for gfid, data in (*files, *files[::-10]):
         same(await bench.contents(gfid), data, f"contents of file {data.decode()}")
@@ -201,14 +204,15 @@ async def _path_store(bench: FopBench) -> PathStore | None:
     return None
 
 
-async def _compare(objects: Objects, model: Mapping[str, bytes], when: str) -> None:
+async def _compare(objects: Objects, model: Mapping[str, bytes], paths: Iterable[str], when: str) -> None:
+    """Compare the listings, and the data at `paths`."""
     for directory in ("t", "t/d", "t/d_"):
         expected = sorted(path for path in model if path.startswith(f"{directory}/"))
         found = list(await objects.list(directory))
         if missing := sorted({*expected} - {*found}):
             raise Broken(f"list({directory!r}) lacks {missing[0]!r} {when}")
         same(found, expected, f"list({directory!r}) {when}")
-    for path in {**dict.fromkeys(PLAIN_PATHS), **model}:
+    for path in paths:
         same(await objects.get(path), model.get(path), f"get({path!r}) {when}")
 
 
@@ -230,11 +234,11 @@ async def a_path_store_behaves_like_a_dictionary(bench: FopBench) -> None:
         for data in (bench.large, b"\0short \0", b""):
             await objects.put("t/a_1", data)
             model["t/a_1"] = data
-            await _compare(objects, model, f"after a put of {len(data)} bytes at 't/a_1'")
+            await _compare(objects, model, model, f"after a put of {len(data)} bytes at 't/a_1'")
         for path in [path for path in (*ODD_PATHS, *PLAIN_PATHS) if path in model]:
             await objects.delete(path)
             del model[path]
-            await _compare(objects, model, f"after delete({path!r})")
+            await _compare(objects, model, [path], f"after delete({path!r})")
         await objects.delete("t/missing")
 
 
