@@ -195,7 +195,17 @@ class Replicating(Healable):
 
     @abstractmethod
     async def other_replicas(self, child: Translator, gfid: Gfid, entry: Loc) -> Mapping[str, Iatt]:
-        """Look up a file on the active replicas besides `child`. Each result is under the xattr that would blame it."""
+        """Look up a file on the active replicas besides `child`. Each result is under the xattr that would blame it.
+
+        A replica that has missed a change of `entry` is left out, as a heal would not restore the file from it.
+        """
+
+    async def prepare_discard(self, child: Translator, gfid: Gfid, entry: Loc, path: bytes) -> None:
+        """Make it safe to remove the entry of a file that `child` has lost. Raise if another replica may have it."""
+
+    async def lost_behind_servers(self, below: bytes, discard: bool) -> list[Finding]:
+        """Report or discard the files at or below a path that replicas have lost in pools behind servers."""
+        return []
 
     @abstractmethod
     async def clear_blame(self, disk: Translator) -> None:
@@ -340,6 +350,10 @@ class Checkable(ABC):
     @abstractmethod
     async def has_entry(self, gfid: Gfid) -> bool:
         """Return whether the namespace has this object. An object that only a child has is invisible."""
+
+    async def has_remote_mirror(self) -> bool:
+        """Return whether the pool has been used as a replica of a mirror that is not in this graph."""
+        return False
 
 
 # --- rebalancing ------------------------------------------------------------------------------------------------------

@@ -163,7 +163,9 @@ Also a virtual xattr of the root that lists and removes such files; see `transla
 LOST_KEY = "volgraph.lost"
 """An empty virtual xattr of a file that no disk of a unify has, and of the root while there may be such files.
 
-In the xdata of an `unlink`, with a gfid: fail with EBUSY unless the entry is that file, and the file is lost.
+In the xdata of an `unlink`, with a gfid: fail with EBUSY unless the entry is that file, and the file is lost. Under
+the same condition, a `mknod` or `symlink` recreates the file under its existing entry. A `link` then restores each of
+its other names.
 """
 
 REMEMBERED_KEY = "volgraph.remembered"

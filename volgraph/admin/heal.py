@@ -43,6 +43,7 @@ from volgraph.graph.walk import fill_paths, listing
 from ..errors import StrPath
 from ..vfs.attr_ops import VolumeAttributes
 from ..vfs.resolver import as_bytes, components
+from .pools import prepare_heal
 from .report import (
     annotated,
     gfid_on_any_replica,
@@ -137,8 +138,7 @@ async def _heal(
     contested = await rounds.list_conflicts() if resolution else []
     if verify:  # the comparison finds every conflict itself
         rounds.conflicts.clear()
-    clusters = healables_up(graph.nodes) if scope is None else {}
-    lacking = [node for node, healable in clusters.items() if await healable.prepare(verify)]
+    lacking = await prepare_heal(healables_up(graph.nodes), verify) if scope is None else []
     with rounds.collecting_heals():
         report = await rounds.run(verify or bool(lacking))
         for mirror, entry in contested:

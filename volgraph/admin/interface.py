@@ -69,11 +69,18 @@ class Admin(ABC):
 
     @abstractmethod
     async def check(
-        self, path: str = "/", adopt: bool = False, keep: str = "", change: bool = True, discard: bool = False
+        self,
+        path: str = "/",
+        adopt: bool = False,
+        keep: str = "",
+        change: bool = True,
+        discard: bool = False,
+        anyway: bool = False,
     ) -> list[Finding]:
         """Check every pool at or below a path. See `Checkable.check` for the arguments.
 
         `adopt` and `keep` raise EINVAL if the volume has no pool, and `keep` if no pool has such a child.
+        Unless `anyway` is set, `discard` raises EBUSY if a pool with lost files belongs to a mirror outside this graph.
         """
 
     # --- membership --------------------------------------------------------------------------------------------------

@@ -90,9 +90,15 @@ class LocalAdmin(Admin):
         return healed
 
     async def check(
-        self, path: str = "/", adopt: bool = False, keep: str = "", change: bool = True, discard: bool = False
+        self,
+        path: str = "/",
+        adopt: bool = False,
+        keep: str = "",
+        change: bool = True,
+        discard: bool = False,
+        anyway: bool = False,
     ) -> list[Finding]:
-        return await pools.check(self.graph, path, adopt, keep, change, discard)
+        return await pools.check(self.graph, path, adopt, keep, change, discard, anyway)
 
     async def accept(self, name: str, join: bool = False, anyway: bool = True) -> HealReport:
         return await membership.accept(self.graph, name, join, anyway)

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Iterable
+import os
+from collections.abc import Collection, Iterable, Mapping
+
+import attrs
 
 from volgraph.graph import Graph, State, Translator, children_first
 from volgraph.graph.admin import (
@@ -13,16 +16,22 @@ from volgraph.graph.admin import (
     MigrationProgress,
     MigrationReport,
     Rebalancing,
+    Replicating,
     find_all,
     mirrors_in,
 )
 from volgraph.graph.healing import HealItem, HealRequest
-from volgraph.graph.status import Remedy, refusal
+from volgraph.graph.status import SPEC, Remedy, refusal
 
 from ..errors import StrPath
 from ..vfs.resolver import as_bytes, components
 
 # --- consistency checks -----------------------------------------------------------------------------------------------
+
+THROUGH_MIRROR = (
+    Remedy("to restore lost files from the mirror's other replicas, run volgraph heal with the mirror's spec"),
+    Remedy("only after that, to give up the rest, run volgraph heal --lost --discard with the mirror's spec"),
+)
 
 
 def has_mirrored_pools(graph: Graph) -> bool:
@@ -45,6 +54,7 @@ async def check(
     keep: str = "",
     change: bool = True,
     discard: bool = False,
+    anyway: bool = False,
 ) -> list[Finding]:
     """See `Admin.check`."""
     pools = find_all(graph.nodes, Checkable)
@@ -52,24 +62,68 @@ async def check(
         raise refusal(errno.EINVAL, "nothing to adopt or keep: the volume has no cluster/unify")
     if keep:
         _parent_of(keep, pools)
-    if discard:
-        for pool in pools.values():  # check all before any removes an entry
-            await pool.require_complete()
-        await _restore_from_mirrors(graph)
     below = b"/" + b"/".join(components(as_bytes(path)))
-    return [
-        finding
-        for node, pool in pools.items()
-        if node.state is State.UP or adopt or discard
-        for finding in await pool.check(below, adopt=adopt, keep=keep, change=change, discard=discard)
-    ]
+    for pool in pools.values() if discard else ():  # check all before any removes an entry
+        await pool.require_complete()
+    if discard:
+        await _restore_from_mirrors(graph)
+    for node, pool in pools.items() if discard and not anyway else ():
+        if await _is_remote_replica(node, pools) and _has_lost(await pool.check(below, change=False)):
+            fact = f"nothing is removed: {node.name} belongs to a mirror, whose other replicas may have the lost files"
+            command = ("volgraph", "heal", "--lost", "--discard", "--anyway", _spec_at(below))
+            raise refusal(errno.EBUSY, fact, *THROUGH_MIRROR, Remedy("only if that mirror no longer exists", command))
+    found = list[Finding]()
+    for node, pool in pools.items():
+        if node.state is State.UP or adopt or discard:
+            own = await pool.check(below, adopt=adopt, keep=keep, change=change, discard=discard)
+            is_remote = _has_lost(own) and await _is_remote_replica(node, pools)
+            found += _with_remedies(own, THROUGH_MIRROR) if is_remote else own
+    return found + await _lost_behind_servers(graph, below, discard, {each.path for each in found})
+
+
+async def _is_remote_replica(node: Translator, pools: Mapping[Translator, Checkable]) -> bool:
+    """Return whether a pool, or one that contains it, is a replica of a mirror outside this graph."""
+    containing = [pool for outer, pool in pools.items() if outer.state is State.UP and node in children_first(outer)]
+    return any([await pool.has_remote_mirror() for pool in containing])
+
+
+async def _lost_behind_servers(graph: Graph, below: bytes, discard: bool, reported: Collection[bytes]) -> list[Finding]:
+    mirrors = find_all((node for node in graph.nodes if node.state is State.UP), Replicating).values()
+    found = [each for mirror in mirrors for each in await mirror.lost_behind_servers(below, discard)]
+    command = ("volgraph", "heal", "--lost", "--discard", _spec_at(below))
+    give_up = Remedy(
+        "if neither the disk nor an off-site copy brings them back, to give up the files that no replica has", command
+    )
+    return _with_remedies([each for each in found if each.path not in reported], (give_up,))
+
+
+def _has_lost(found: Iterable[Finding]) -> bool:
+    return any(each.kind == "lost" for each in found)
+
+
+def _with_remedies(found: Iterable[Finding], remedies: tuple[Remedy, ...]) -> list[Finding]:
+    return [attrs.evolve(each, remedies=remedies) if each.kind == "lost" else each for each in found]
+
+
+def _spec_at(path: bytes) -> str:
+    return SPEC if path == b"/" else f"{SPEC}:{os.fsdecode(path)}"
+
+
+async def prepare_heal(clusters: Mapping[Translator, Healable], verify: bool) -> list[Translator]:
+    """Call `Healable.prepare`, and return the nodes that need a full comparison, lowest first.
+
+    Mirrors are asked first: they recreate a lost file under all its names, whereas a pool can only remove entries.
+    """
+    mirrors_first = sorted(clusters, key=lambda node: not clusters[node].is_mirror)
+    lacking = [node for node in mirrors_first if await clusters[node].prepare(verify)]
+    return [node for node in clusters if node in lacking]
 
 
 async def _restore_from_mirrors(graph: Graph) -> None:
     """Restore the files that a pool has lost and another replica still has, so that they are not discarded."""
-    clusters = find_all((node for node in graph.nodes if node.state is State.UP), Healable).values()
-    if any([await cluster.prepare(verify=True) for cluster in clusters]):
-        for cluster in clusters:
+    clusters = find_all((node for node in graph.nodes if node.state is State.UP), Healable)
+    if await prepare_heal(clusters, verify=True):
+        for cluster in clusters.values():
             await cluster.heal(HealRequest(verify=True))
 
 

@@ -293,7 +293,7 @@ async def lost_files(args: argparse.Namespace, where: VolumePath) -> int:
     words = SpecWords(where.spec, spec_options_of(args))
     async with opened(args, where.spec) as volume:
         try:
-            found = await volume.admin.check(where.path, change=args.discard, discard=args.discard)
+            found = await volume.admin.check(where.path, change=args.discard, discard=args.discard, anyway=args.anyway)
         except OSError as error:
             if args.discard and error.errno == errno.ENOTCONN:
                 error.strerror = f"nothing is removed: {error.strerror}"
@@ -417,7 +417,7 @@ def _add_decisions(parser: argparse.ArgumentParser) -> None:
         "--anyway",
         action="store_true",
         help="with --forget or --accept: use the other replicas as they are, even if they are empty, outdated"
-        " or incomplete",
+        " or incomplete; with --lost --discard: do not leave it to the mirror that has used this pool",
     )
     parser.add_argument(
         "--adopt",

@@ -388,8 +388,8 @@ def found_lines(
 
     `tree` is the volume's status, which shows whether it has an off-site copy.
     """
-    shown = Counter[str]()
-    lost = sum(each.kind == "lost" for each in found)
+    shown, hinted = Counter[str](), set[tuple[Remedy, ...]]()
+    lost = [each for each in found if each.kind == "lost"]
     for each in found:
         if each.kind == "empty":
             yield f"{each.kind:11}  {', '.join(each.children)}  (new, or not mounted?)"
@@ -405,7 +405,9 @@ def found_lines(
         at = os.fsdecode(each.path)
         where = f"  on {', '.join(each.children)}" if each.children else ""
         yield printable(f"{each.kind:11}  {at}{where}{f'  ({each.note})' if each.note else ''}")
-        yield from hint_lines(each.remedies, spec)
+        if each.kind != "lost" and each.remedies not in hinted:
+            hinted.add(each.remedies)
+            yield from hint_lines(each.remedies, spec)
         if each.kind == "double":
             for child in each.children:
                 yield f"    {spec.command('heal', '--keep', child, path=at)}"
@@ -423,14 +425,20 @@ def found_lines(
         yield hint(Remedy("to add them", ("volgraph", "balance", SPEC)), spec)
 
 
-def _lost_remedies(count: int, path: str, tree: NodeStatus | None) -> Iterator[Remedy]:
-    yield run_heal("if a file was removed out of band or by fsck, its data may remain; without delay", "--adopt")
+def _lost_remedies(lost: Sequence[Finding], path: str, tree: NodeStatus | None) -> Iterator[Remedy]:
+    """Yield the ways to recover lost files, and last the way to give them up. A finding's own remedies end likewise."""
+    count, own = len(lost), next((each.remedies for each in lost if each.remedies), ())
+    if not all(each.children for each in lost):  # otherwise the pool is behind a server
+        yield run_heal("if a file was removed out of band or by fsck, its data may remain; without delay", "--adopt")
+    yield from own[:-1]
     followers = [node.name for node in nodes_of(tree) if node.lag is not None] if tree else []
     for name in followers:
         source = ("--from", name) if len(followers) > 1 else ()
         command = ("volgraph", "restore", *source, SPEC if path == "/" else f"{SPEC}:{path}")
         yield Remedy(f"to restore lost files from {name}", command)
-    if followers:
+    if own:
+        yield own[-1]
+    elif followers:
         yield run_heal("only after that, to give up the files that are still lost", "--lost", "--discard", path=path)
     else:
         entries = "its entry" if count == 1 else f"these {count:,} entries"

@@ -71,9 +71,18 @@ class RemoteAdmin(Admin):
         return await self._request("heal", progress, path=path, **options)
 
     async def check(
-        self, path: str = "/", adopt: bool = False, keep: str = "", change: bool = True, discard: bool = False
+        self,
+        path: str = "/",
+        adopt: bool = False,
+        keep: str = "",
+        change: bool = True,
+        discard: bool = False,
+        anyway: bool = False,
     ) -> list[Finding]:
-        return await self._request("look_over", path=path, adopt=adopt, keep=keep, change=change, discard=discard)
+        newer: dict[str, Any] = {"anyway": True} if anyway else {}  # an older owner rejects this argument
+        return await self._request(
+            "look_over", path=path, adopt=adopt, keep=keep, change=change, discard=discard, **newer
+        )
 
     async def accept(self, name: str, join: bool = False, anyway: bool = True) -> HealReport:
         return await self._request("accept", name=name, join=join, anyway=anyway)

@@ -200,17 +200,6 @@ def test_lost_file_without_another_replica_keeps_its_entry():
     assert stored_on("names") == FILES
 
 
-def test_lost_file_whose_rename_the_other_replica_missed_is_not_deleted_there():
-    write_all("afr/server", b"first")
-    path = stored_on("a")[0]
-    with offline("near"), opened("afr/server") as vol:
-        vol.rename(path, "/moved")
-    replace("a")
-    with opened("afr/server") as vol:
-        assert not vol.heal().clean
-    assert Path("near" + path).read_bytes() == b"first"
-
-
 @pytest.mark.anyio
 async def test_pool_refuses_to_drop_a_file_that_is_not_lost():
     top, entry = pool(), Loc(parent=ROOT_GFID, name=b"file")

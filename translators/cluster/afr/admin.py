@@ -15,6 +15,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import (
     Checkable,
     EagerLocking,
+    Finding,
     Handover,
     HealListener,
     MemberInfo,
@@ -35,7 +36,7 @@ from .heal.conflict_copies import count_conflict_copies
 from .heal.conflicts import backlog_of, entry_conflicts, with_versions
 from .heal.context import lacking
 from .heal.history import history_of, note_undecided
-from .heal.lost_files import copies_elsewhere, drop_lost_entries
+from .heal.lost_files import LostEntry, copies_elsewhere, lost_behind_servers, prepare_discard, recover_lost_files
 from .heal.pending import copies_with_counters, is_conflict
 from .heal.throttle import ScrubThrottle, Throttle
 from .heal.trigger import HealTrigger
@@ -101,7 +102,7 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         return Field.INCOMPLETE.key(self.afr.name)
 
     async def prepare(self, verify: bool) -> bool:
-        return await drop_lost_entries(self.afr)
+        return await recover_lost_files(self.afr)
 
     # --- SelfHealing -------------------------------------------------------------------------------------------------
 
@@ -125,11 +126,17 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
     # --- Replicating -------------------------------------------------------------------------------------------------
 
     def missing_replicas(self) -> Sequence[str]:
-        afr, replicas = self.afr, self.afr.replicas
+        replicas = self.afr.replicas
         if replicas.quorum.overlaps:
             return ()
-        listed = {child for child in range(len(afr.children)) if not afr.monitor.is_unlisted(child)}
-        return [replicas.name_of(child) for child in sorted((listed | replicas.left_out) - replicas.up)]
+        return [replicas.name_of(child) for child in sorted(self._listed() - replicas.up)]
+
+    def _listed(self) -> set[int]:
+        """Return the replicas in the member list, including those that are missing from the spec."""
+        afr = self.afr
+        return {
+            child for child in range(len(afr.children)) if not afr.monitor.is_unlisted(child)
+        } | afr.replicas.left_out
 
     def replicas_for(self, name: bytes) -> Sequence[Translator]:
         return self.afr.children[: self.afr.wanted_copies.of(name)]
@@ -146,6 +153,12 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
     async def other_replicas(self, child: Translator, gfid: Gfid, entry: Loc) -> Mapping[str, Iatt]:
         found = await copies_elsewhere(self.afr, child, gfid, entry)
         return {self.afr.replicas.keys.pending[other]: iatt for other, iatt in found.items()}
+
+    async def prepare_discard(self, child: Translator, gfid: Gfid, entry: Loc, path: bytes) -> None:
+        await prepare_discard(self.afr, self._listed(), child, gfid, LostEntry(entry, path))
+
+    async def lost_behind_servers(self, below: bytes, discard: bool) -> list[Finding]:
+        return await lost_behind_servers(self.afr, self._listed(), below, discard)
 
     async def clear_blame(self, disk: Translator) -> None:
         await clear_disk_blame(self.afr.replicas, disk)

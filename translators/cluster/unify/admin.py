@@ -39,7 +39,7 @@ from .members import Members
 from .mirrors import mirrors_above, mirrors_in
 from .problems import Cause
 from .scheduler import Scheduler
-from .under_afr import clear_foreign_blame
+from .under_afr import clear_foreign_blame, has_remote_mirror
 
 
 @frozen
@@ -123,8 +123,9 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
     async def prepare(self, verify: bool) -> bool:
         """Remove the entries of lost files that a mirror above has elsewhere. Return whether files may be lost.
 
-        These entries would prevent the mirror from copying the files back. Once they are gone, a full comparison
-        restores the files as if they had been deleted out of band. The unify reports the loss until the next `check`.
+        This covers the files that the mirror could not recreate through `LOST_KEY`, as with another cluster in between.
+        Once the entries are gone, a full comparison restores the files as if they had been deleted out of band. The
+        unify reports the loss until the next `check`.
         """
         members, mirrors = self._members, list(self._active_above())
         for mirror, replica in mirrors:
@@ -189,6 +190,9 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
 
     async def has_entry(self, gfid: Gfid) -> bool:
         return await is_at(self._members, self._members.namespace, gfid, Loc(gfid))
+
+    async def has_remote_mirror(self) -> bool:
+        return await has_remote_mirror(self._members)
 
     # --- Membership ---------------------------------------------------------------------------------------------------
 

@@ -49,6 +49,7 @@ from .backlog import (
     add_for_children,
     displacing_orphan,
     free_names,
+    mode_and_owner,
     new_file_location,
     put_directory,
     record_filled,
@@ -72,7 +73,7 @@ from .members import Members, failed_as_offline
 from .membership import is_empty, read_draining
 from .scheduler import Scheduler
 from .transaction import change_names, finish, undo_move
-from .under_afr import pre_image_request, with_pre_images
+from .under_afr import forget_blame, pre_image_request, require_lost, with_pre_images
 
 # --- file creation ----------------------------------------------------------------------------------------------------
 # The namespace entry is created first, so that only one client wins. The file then goes to the first child that accepts
@@ -122,6 +123,8 @@ class NewFile:
             members.require_up(members.namespace)
         children = self.scheduler.known_order(loc) or await self.scheduler.order(loc)
         self.scheduler.placed(children[0])
+        if LOST_KEY in (call.xdata or ()):
+            return await self._recreate(children)
         child, gfid, intent = children[0], wanted_gfid(call), create_intent(loc)
         xdata: dict[str, bytes] = {"gfid-req": gfid}
         if not (members.is_exclusive and await journal.add(gfid, intent)):
@@ -156,6 +159,31 @@ class NewFile:
             self.scheduler.placed(data_child)
         self.when_made(gfid, data_child, members.remember_place(gfid, data_child, since))
         return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
+
+    async def _recreate(self, children: Sequence[Translator]) -> Made:
+        """Create a lost file under its existing entry, for a mirror above. Until that succeeds, it remains lost."""
+        members, call = self.members, self.call
+        found = await object_at(members, call.with_xdata(None), self.loc)
+        if wanted_gfid(call) != found.gfid:
+            raise fail(errno.EBUSY, self.loc.name)
+        if (data_child := await require_lost(members, call, found)) is not None:
+            made = await self.put(data_child)
+        else:
+            self.call = call.with_xdata({key: value for key, value in (call.xdata or {}).items() if key != LOST_KEY})
+            children = await self._leased_first(children)
+            if disk := members.disk_of(children[0]):  # by the old record, the new file would be an outdated copy
+                location = {members.keys.location: new_file_location(disk)}
+                await members.namespace.setxattr(members.bare_call, Loc(found.gfid), location)
+            try:
+                data_child, made = children[0], await self._put_safely(children[0])
+            except OSError as refusal:
+                data_child, made = await self._put_elsewhere(children, found.gfid, refusal)
+        await write_location(members, found.gfid, data_child, made.iatt)
+        await forget_blame(members, found.gfid)
+        if not made.iatt.is_symlink:
+            await data_child.setattr(members.own_call(), Loc(found.gfid), mode_and_owner(found.entry.iatt))
+        parent = found.entry.postparent
+        return Made(merged(found.entry.iatt, made.iatt), parent, parent, made.xdata)
 
     async def _leased_first(self, children: Sequence[Translator]) -> Sequence[Translator]:
         """Order children without a lease last. A migration may be draining them, and must not miss the new file."""
@@ -317,6 +345,8 @@ async def link(members: Members, call: Call, old: Loc, new: Loc) -> Made:
         if found.is_dir:
             raise fail(errno.EPERM, old.name)
         if existing is not None:
+            if call.asked(LOST_KEY) == existing.gfid == found.gfid and found.data_child is not None:
+                return await found.data_child.link(call, old, new)
             raise fail(errno.EEXIST, new.name)
         if found.data_child is None:
             raise found.failure or lost(members, found.gfid)
@@ -352,10 +382,10 @@ async def unlink(members: Members, call: Call, loc: Loc, xflags: int) -> Removed
         if found.is_dir:
             raise fail(errno.EISDIR, loc.name)
         refuse_others(expected_by(call), found.gfid)
-        if (lost := call.asked(LOST_KEY)) is not None:
-            members.require_every_disk()
-            if lost != found.gfid or not found.is_lost:
-                raise fail(errno.EBUSY, loc.name)
+        if call.asked(LOST_KEY) is not None and (inner := await require_lost(members, call, found)) is not None:
+            with suppress(FileNotFoundError):  # an earlier attempt was interrupted
+                await inner.unlink(call, loc, xflags)
+            return await members.namespace.unlink(call, loc, xflags)
         data_children = children_with_name(found)
         if found.failure is not None and found.is_offline and pre_image_request(call) is not None:
             raise found.failure  # an afr above needs the description of the removed file

@@ -39,10 +39,11 @@ from volgraph.graph.helpers import entries_of
 from volgraph.graph.xdata import LOST_KEY, MISSED_KEY, PRE_IMAGE_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import Remembered, UnreachableFile, first_error
 from volgraph.translators.common.missed_changes import object_of, pack, unpack
-from volgraph.translators.storage.changelog import ARBITER_MARKER, XATTROP, counts, index_of
+from volgraph.translators.storage.changelog import AFR_PREFIX, ARBITER_MARKER, ID_SUFFIX, XATTROP, counts, index_of
 
 from .locate import Found, found_at, place_of
 from .members import Members
+from .mirrors import mirrors_above
 
 Xattrop = Callable[[], Awaitable[Xattrs]]
 
@@ -95,10 +96,43 @@ async def unreachable_xattr(members: Members, call: Call, loc: Loc, name: str) -
     found = await found_at(members, call, loc)
     if name == LOST_KEY:
         if members.may_have_lost if found.gfid == ROOT_GFID else found.is_lost:
+            if found.is_lost:
+                members.require_every_disk()
             return Xattrs({LOST_KEY: b""})
     elif (known := await remembered(members, found)) is not None:
         return known.as_xattrs()
+    if found.gfid == ROOT_GFID or found.failure is not None:  # a child may be a pool itself
+        for outcome in await members.ask_children(Translator.getxattr, call, Loc(found.gfid), name):
+            if outcome.value is not None and name in outcome.value.values:
+                return outcome.value
     raise fail(errno.ENODATA, name)
+
+
+async def require_lost(members: Members, call: Call, found: Found) -> Translator | None:
+    """Raise EBUSY unless `found` is the lost file that the call names. If an inner pool has lost it, return that."""
+    members.require_every_disk()
+    if call.asked(LOST_KEY) == found.gfid and found.failure is not None:
+        if found.is_lost:
+            return None
+        for outcome in await members.ask_children(Translator.getxattr, members.own_call(), Loc(found.gfid), LOST_KEY):
+            if outcome.value is not None and LOST_KEY in outcome.value.values:
+                return outcome.child
+    raise fail(errno.EBUSY, found.gfid.text)
+
+
+async def forget_blame(members: Members, gfid: Gfid) -> None:
+    """Remove the blame that the namespace has recorded for a file, whose counters were lost with it."""
+    for key in (await members.namespace.getxattr(members.own_call(), Loc(gfid), None)).values:
+        if key.startswith(members.keys.blames):
+            await members.namespace.removexattr(members.bare_call, Loc(gfid), key)
+
+
+async def has_remote_mirror(members: Members) -> bool:
+    """Return whether the root has the superblock of a mirror other than those above the pool in this graph."""
+    local = [mirror for _, mirror, _ in mirrors_above(members.unify)]
+    keys = (await members.namespace.getxattr(members.own_call(), ROOT_LOC, None)).values
+    superblock = [key for key in keys if key.startswith(AFR_PREFIX) and key.endswith(ID_SUFFIX)]
+    return any(not any(mirror.owns_xattr(key) for mirror in local) for key in superblock)
 
 
 async def clear_foreign_blame(members: Members, disk: Translator) -> None:

@@ -1,14 +1,12 @@
 """Files that a replica has lost with one disk of its pool.
 
-The pool keeps the entry of a lost file, whose lookup fails with EIO and blocks the heal of its directory. The mirror
-removes such an entry, through `LOST_KEY`, in two cases:
+The pool keeps the entries of a lost file, whose lookup fails with EIO and blocks the heal of their directories. The
+mirror deals with them through `LOST_KEY`:
 
-- Another replica has the file under the same name. The heal then copies it like one that was deleted out of band. A
-  pool in this process finds these by itself (see `Replicating.other_replicas`); one behind a server cannot.
-- The journal shows that the volume has removed or renamed the entry.
-
-It is not enough that another replica has the file under some name. That replica may have missed a rename, and the heal
-would remove the old name, with the last copy.
+- If the journal shows that the volume has removed or renamed an entry, it is dropped.
+- If another replica has the file under any name, the pool recreates it, empty and blamed, and the heal fills it. The
+  entries stay throughout. Without them, a rename that the other replica missed would look like a removal.
+- Any other entry stays until the operator discards it.
 """
 
 from __future__ import annotations
@@ -16,34 +14,40 @@ from __future__ import annotations
 import errno
 import logging
 import os
+from collections.abc import Sequence
 from contextlib import suppress
 
 from anyio.lowlevel import checkpoint
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, children_first, fan_out
-from volgraph.graph.admin import Checkable, find_all
+from volgraph.graph._attrs import frozen
+from volgraph.graph.admin import Checkable, Finding, find_all
+from volgraph.graph.status import SPEC, Remedy, refusal, remedies_of
 from volgraph.graph.xdata import LOST_KEY
 from volgraph.translators.common.cluster import fetch_remembered, may_have_served_pool
-from volgraph.translators.common.missed_changes import LACKED
+from volgraph.translators.common.missed_changes import LACKED, PreImage, ours
 
-from ..journal import blame_missing_entries, pre_images_at
+from ..changelog import CONTENTS, Kind, packed
+from ..journal import pre_images_at
 from ..listing import entries_of
+from ..locks.held import held
+from ..locks.internal import EntryLock
+from ..quorum import Copy, file_arbiters
+from ..read.inspection import ABSENT, copies_of, look
 from ..replica_set import ReplicaSet
-from ..scan import path_of_directory
 
 log = logging.getLogger("volgraph.afr")
 
+SYMLINK_BYTES_MAX = 65536
 
-async def drop_lost_entries(afr: ReplicaSet) -> bool:
-    """Remove the entries of the lost files that are restorable or obsolete. Return whether there were any."""
-    dropped = False
-    for child in afr.replicas.children_up():
-        may_have_pool = may_have_served_pool(child) or find_all(children_first(child), Checkable)
-        if may_have_pool and await _reports_loss(afr, child, ROOT_LOC):
-            for entry in await _unreadable_entries(afr, child):
-                with suppress(OSError):  # the pool's own check reports the files that remain lost
-                    dropped |= await afr.tasks.start(_drop_if_lost(afr, child, entry))
-    return dropped
+
+@frozen
+class LostEntry:
+    loc: Loc
+    path: bytes
+
+
+# --- finding lost files -----------------------------------------------------------------------------------------------
 
 
 async def _reports_loss(afr: ReplicaSet, child: Translator, loc: Loc) -> bool:
@@ -54,57 +58,184 @@ async def _reports_loss(afr: ReplicaSet, child: Translator, loc: Loc) -> bool:
         return False
 
 
-async def _unreadable_entries(afr: ReplicaSet, child: Translator) -> list[Loc]:
-    """Return the entries of a replica whose lookup fails with EIO."""
-    call, directories, found = afr.replicas.own_call(), [ROOT_GFID], list[Loc]()
+async def _lost_files(afr: ReplicaSet, child: Translator) -> dict[Gfid, list[LostEntry]]:
+    """Return the lost files of a replica, each with all its entries."""
+    call, found = afr.replicas.own_call(), dict[Gfid, list[LostEntry]]()
+    directories = [(ROOT_GFID, b"/")] if await _reports_loss(afr, child, ROOT_LOC) else []
     while directories:
         await checkpoint()
-        directory = directories.pop()
+        directory, above = directories.pop()
         with suppress(OSError):  # the heal of the directory reports this
             for entry in await entries_of(child, call, directory, attributes=True):
-                loc = Loc(parent=directory, name=entry.name)
+                if entry.iatt is not None and not entry.iatt.is_dir:
+                    continue
+                loc, path = Loc(parent=directory, name=entry.name), os.path.join(above, entry.name)
                 try:
-                    iatt = entry.iatt or (await child.lookup(call, loc)).iatt
+                    iatt = (await child.lookup(call, loc)).iatt  # also creates a directory on the new disk
                 except OSError as error:
-                    found += [loc] if error.errno == errno.EIO else []
+                    if error.errno == errno.EIO and (gfid := await _lost_gfid(afr, child, loc)):
+                        found.setdefault(gfid, []).append(LostEntry(loc, path))
                 else:
-                    directories += [iatt.gfid] if iatt.is_dir else []
+                    directories += [(iatt.gfid, path)] if iatt.is_dir else []
     return found
 
 
-async def _drop_if_lost(afr: ReplicaSet, child: Translator, entry: Loc) -> bool:
-    """Remove one entry, and blame its replica so that any later heal restores it. This must not be cancelled."""
-    call = afr.replicas.own_call()
-    gfid = (await child.lookup(Call(), entry)).iatt.gfid  # an application's lookup is served by the pool's namespace
-    holders = await copies_elsewhere(afr, child, gfid, entry)
-    missed = await pre_images_at(afr, call, entry.parent, entry.name)
-    is_obsolete = missed.get(afr.replicas.index[child], LACKED).gfid == gfid
-    if not (holders or is_obsolete) or not await _reports_loss(afr, child, Loc(gfid)):
-        return False
-    await _warn_of_rollback(afr, child, gfid, entry)
-    why = "another replica has it" if holders else "the volume has removed this name"
-    log.info("%s: dropping the lost file %r from %s: %s", afr.name, os.fsdecode(entry.name), child.name, why)
+async def _lost_gfid(afr: ReplicaSet, child: Translator, loc: Loc) -> Gfid | None:
     try:
-        await child.unlink(call.with_xdata({LOST_KEY: bytes(gfid)}), entry)
-    finally:
-        if holders:
-            await blame_missing_entries(afr, entry.parent, {min(holders): entry.name})
-    return True
+        gfid = (await child.lookup(Call(), loc)).iatt.gfid  # an application's lookup is served by the pool's namespace
+    except OSError:
+        return None
+    return gfid if await _reports_loss(afr, child, Loc(gfid)) else None
 
 
-async def copies_elsewhere(afr: ReplicaSet, child: Translator, gfid: Gfid, loc: Loc) -> dict[int, Iatt]:
-    """Return the copies of a file that the online replicas other than `child` have at `loc`."""
-    others = [each for each in afr.replicas.children_up() if each is not child]
-    outcomes = await fan_out(others, Translator.lookup, afr.replicas.own_call(), loc)
+async def _complete_copies(afr: ReplicaSet, child: Translator, loc: Loc) -> dict[int, Copy]:
+    """Return the copies with contents on the replicas besides `child`. Raise if an online one may have another."""
+    outcomes = await look(afr, afr.replicas.own_call(), loc)
+    outcomes.pop(afr.replicas.index[child], None)
+    for each in outcomes.values():
+        if each.error is not None and each.errno not in ABSENT and not await _reports_loss(afr, each.child, loc):
+            raise each.error
+    copies = copies_of(afr.replicas.keys, outcomes)
+    arbiters = file_arbiters(copies)
+    return {other: copy for other, copy in copies.items() if other not in arbiters and not any(copy.record.incomplete)}
+
+
+async def copies_elsewhere(afr: ReplicaSet, child: Translator, gfid: Gfid, entry: Loc) -> dict[int, Iatt]:
+    """See `Replicating.other_replicas`."""
+    call, others = afr.replicas.own_call(), [each for each in afr.replicas.children_up() if each is not child]
+    outcomes = await fan_out(others, Translator.lookup, call, entry)
     found = {afr.replicas.index[each.child]: each.reply.iatt for each in outcomes if each.ok}
-    return {other: iatt for other, iatt in found.items() if iatt.gfid == gfid}
+    missed = await pre_images_at(afr, call, entry.parent, entry.name)
+    return {other: iatt for other, iatt in found.items() if iatt.gfid == gfid and missed.get(other, LACKED) == LACKED}
 
 
-async def _warn_of_rollback(afr: ReplicaSet, child: Translator, gfid: Gfid, entry: Loc) -> None:
+# --- recovery ---------------------------------------------------------------------------------------------------------
+
+
+async def recover_lost_files(afr: ReplicaSet) -> bool:
+    """Recreate the lost files that another replica has, and drop obsolete entries. Return whether there were any."""
+    changed = False
+    for child in afr.replicas.children_up():
+        if may_have_served_pool(child) or find_all(children_first(child), Checkable):
+            for gfid, entries in (await _lost_files(afr, child)).items():
+                try:
+                    changed |= await afr.tasks.start(_recover(afr, child, gfid, entries))
+                except OSError as error:  # the pool's own check reports the file as lost
+                    log.warning("cannot restore %s on %s: %s", os.fsdecode(entries[0].path), child.name, error)
+    return changed
+
+
+async def _recover(afr: ReplicaSet, child: Translator, gfid: Gfid, entries: Sequence[LostEntry]) -> bool:
+    """Recover one file, and return whether anything has changed. This must not be cancelled."""
+    call, sink, directory = afr.replicas.own_call(), afr.replicas.index[child], entries[0].loc.parent
+    with afr.transactions.released((directory,)):
+        async with held(afr, [sink], call, EntryLock(Loc(directory), None), afr.name, wait=True):
+            if not await _reports_loss(afr, child, Loc(gfid)):  # another healer was faster
+                return False
+            holders, current = await _complete_copies(afr, child, Loc(gfid)), list[LostEntry]()
+            if holders:
+                await _warn_of_rollback(afr, child, gfid, entries[0].path, holders)
+            for entry in entries:
+                missed = await pre_images_at(afr, call, entry.loc.parent, entry.loc.name)
+                if missed.get(sink, LACKED).gfid == gfid:
+                    await _drop(afr, child, gfid, entry, "the volume has removed this name")
+                else:
+                    current.append(entry)
+            if holders and current:
+                await _recreate(afr, child, current, holders)
+            return bool(holders) or len(current) < len(entries)
+
+
+async def _drop(afr: ReplicaSet, child: Translator, gfid: Gfid, entry: LostEntry, why: str) -> None:
+    log.info("%s: dropping the lost file %s from %s: %s", afr.name, os.fsdecode(entry.path), child.name, why)
+    await child.unlink(afr.replicas.own_call().with_xdata({LOST_KEY: bytes(gfid)}), entry.loc)
+
+
+async def _recreate(afr: ReplicaSet, child: Translator, entries: Sequence[LostEntry], holders: dict[int, Copy]) -> None:
+    """Create an empty copy under the existing entries.
+
+    The blame for metadata comes first, so that any later heal finds the copy. That for data comes last: if the creation
+    fails, the old disk may yet return with a newer version.
+    """
+    call, keys, source = afr.replicas.own_call(), afr.replicas.keys, min(holders)
+    iatt, (first, *links) = holders[source].iatt, entries
+    log.info("%s: recreating the lost file %s on %s", afr.name, os.fsdecode(first.path), child.name)
+
+    async def blame(kind: Kind, pre_images: dict[bytes, PreImage]) -> None:
+        update = keys.blame([afr.replicas.index[child]], [kind], pre_images)
+        for holder in holders:
+            await update.store(afr.children[holder], call, Loc(iatt.gfid))
+        afr.replicas.ask_again(iatt.gfid)
+
+    await blame(Kind.METADATA, {})
+    lost = {LOST_KEY: bytes(iatt.gfid)}
+    xdata = {**lost, "gfid-req": iatt.gfid}
+    if iatt.is_file:
+        xdata[keys.incomplete] = packed(Kind.DATA, 1)
+        xdata |= keys.arbiter_markers(file_arbiters(holders) - keys.arbiters)
+    if iatt.is_symlink:
+        target = (await afr.children[source].readlink(call, Loc(iatt.gfid), SYMLINK_BYTES_MAX)).target
+        await child.symlink(call.with_xdata(xdata), target, first.loc, 0)
+    else:
+        await child.mknod(call.with_xdata(xdata), first.loc, iatt.mode, iatt.rdev, 0)
+    if iatt.is_file:
+        await blame(Kind.DATA, {CONTENTS: ours(iatt.gfid)})
+    for link in links:
+        await child.link(call.with_xdata(lost), Loc(iatt.gfid), link.loc)
+
+
+async def _warn_of_rollback(
+    afr: ReplicaSet, child: Translator, gfid: Gfid, path: bytes, holders: dict[int, Copy]
+) -> None:
     """Log a warning if all other replicas missed the last changes of a lost file."""
-    known = await fetch_remembered(child, afr.replicas.own_call(), gfid)
-    if known is None or not (others := await copies_elsewhere(afr, child, gfid, Loc(gfid))):
-        return
-    if all(known.is_newer_than(afr.replicas.keys.pending[other], iatt) for other, iatt in others.items()):
-        path = os.fsdecode(os.path.join(await path_of_directory(afr, entry.parent), entry.name))
-        log.warning("%s is rolled back: its newest version was only on a lost disk of %s", path, child.name)
+    known, keys = await fetch_remembered(child, afr.replicas.own_call(), gfid), afr.replicas.keys
+    if known is not None and all(known.is_newer_than(keys.pending[each], holders[each].iatt) for each in holders):
+        _log_rollback(child, path)
+
+
+def _log_rollback(child: Translator, path: bytes) -> None:
+    log.warning("%s is rolled back: its newest version was only on a lost disk of %s", os.fsdecode(path), child.name)
+
+
+# --- discarding -------------------------------------------------------------------------------------------------------
+
+
+async def prepare_discard(afr: ReplicaSet, members: set[int], child: Translator, gfid: Gfid, entry: LostEntry) -> None:
+    """See `Replicating.prepare_discard`. All `members` of the mirror must be online."""
+    replicas, call = afr.replicas, afr.replicas.own_call()
+    holders = await _complete_copies(afr, child, Loc(gfid))
+    predecessors = await _complete_copies(afr, child, entry.loc)
+    if offline := members - replicas.up - {replicas.index[child]}:
+        name = replicas.name_of(min(offline))
+        raise refusal(
+            errno.ENOTCONN,
+            f"replica {name} is offline and may have the file",
+            Remedy(f"bring {name} back; then", ("volgraph", "heal", SPEC)),
+            Remedy(f"only if {name} is lost for good", ("volgraph", "heal", "--forget", name, SPEC)),
+        )
+    if holders:
+        restore = Remedy("to restore it", ("volgraph", "heal", SPEC))
+        raise refusal(errno.EBUSY, f"replica {replicas.name_of(min(holders))} has the file", restore)
+    # A file that the lost one replaced is now the last version. A heal does not remove a copy that blames the others.
+    for holder, copy in predecessors.items():
+        outcomes = await look(afr, call, Loc(copy.iatt.gfid))
+        lacking = [each for each, outcome in outcomes.items() if outcome.errno in ABSENT]
+        if replicas.index[child] in lacking and not copy.iatt.is_dir:
+            await replicas.keys.blame(lacking, [Kind.METADATA]).store(afr.children[holder], call, Loc(copy.iatt.gfid))
+            _log_rollback(child, entry.path)
+
+
+async def lost_behind_servers(afr: ReplicaSet, members: set[int], below: bytes, discard: bool) -> list[Finding]:
+    """See `Replicating.lost_behind_servers`."""
+    found = list[Finding]()
+    for child in filter(may_have_served_pool, afr.replicas.children_up()):
+        for gfid, entries in (await _lost_files(afr, child)).items():
+            for entry in (each for each in entries if os.path.commonpath((below, each.path)) == below):
+                try:
+                    if discard:
+                        await prepare_discard(afr, members, child, gfid, entry)
+                        await _drop(afr, child, gfid, entry, "the operator has discarded it")
+                    found.append(Finding("discarded" if discard else "lost", entry.path, (child.name,)))
+                except OSError as error:
+                    found.append(Finding("failed", entry.path, (child.name,), str(error.strerror), remedies_of(error)))
+    return found

@@ -23,7 +23,7 @@ from volgraph.graph.admin import Finding
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.replies import DIRECTORY
-from volgraph.graph.status import SPEC, Remedy
+from volgraph.graph.status import SPEC, Remedy, remedies_of
 from volgraph.graph.xdata import NAMELESS_KEY
 from volgraph.translators.common.cluster import Remembered, is_conflict_copy
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
@@ -54,7 +54,7 @@ from ..membership import (
     set_draining,
     verify_members,
 )
-from ..mirrors import mirrors_in, staleness
+from ..mirrors import mirrors_above, mirrors_in, staleness
 from ..ondisk import STAGING, is_hidden
 from ..transaction import read_settled
 from ..under_afr import remembered
@@ -538,10 +538,13 @@ class ConsistencyCheck:
                     try:
                         if spares:
                             await self._warn_if_newest(loc, path, spares)
+                        else:
+                            for _, mirror, replica in mirrors_above(self.members.unify):
+                                await mirror.prepare_discard(replica, gfid, loc, path)
                         if await self._discard(gfid, loc):
                             self._report("discarded", path, note=note)
                     except OSError as error:
-                        self._report("failed", path, note=str(error))
+                        self._report("failed", path, note=str(error), remedies=remedies_of(error))
 
     async def _relink(self, gfid: Gfid, loc: Loc, path: bytes, location: LocationRecord | None) -> None:
         """Relink a file whose name was removed from the disk, by fsck or out of band. Its handle still has the data."""
