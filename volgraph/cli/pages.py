@@ -77,6 +77,8 @@ def default_of(option: Option) -> str:
         return ""
     if isinstance(value, bool):
         return "on" if value else "off"
+    if option.type.name == "time" and isinstance(value, float) and value and value % 86400 == 0:
+        return f"{value / 86400:.0f}d"
     if isinstance(value, tuple):
         return ",".join(str(each) for each in value)
     return "" if value is None or value == {} else str(value)

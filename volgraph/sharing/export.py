@@ -143,7 +143,8 @@ def _spellings(value: object) -> Iterator[str]:
         case Enum():
             yield from (str(value.value), value.name)
         case float():
-            yield str(int(value)) if value.is_integer() else f"{Decimal(str(value)):f}"
+            number = str(int(value)) if value.is_integer() else f"{Decimal(str(value)):f}"
+            yield from (number, f"{number}s")  # a time may require its unit
         case bytes():
             yield from (value.hex(), os.fsdecode(value))
         case options.Share(bytes=None):

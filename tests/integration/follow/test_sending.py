@@ -225,7 +225,8 @@ async def test_full_target_keeps_its_history_until_keep_is_lowered(site, has_spa
         assert not (await volume.heal()).clean
     async with limited(site, limit, 101) as volume:
         assert await diagnosis(volume) == ("degraded", ["target-full"])
-        assert "option keep" in str(await volume.health())
+        hints = str(await volume.health())
+        assert hints.index("restore --list") < hints.index("option keep")
     assert await restored(site, before) == {"old": old}
 
     async with limited(site, limit, 102, keep=keep) as volume:
@@ -244,6 +245,75 @@ async def test_removal_frees_a_full_target_that_keeps_no_history(site):
         await send(volume, large=None, new=b"y")
 
     assert await restored(site) == {"b": b"x", "new": b"y"}
+
+
+def set_quota(site, quota):
+    """Make a bucket refuse all writes once it holds this many bytes."""
+    stored = site.bucket._stored
+
+    async def checked(*args):
+        if sum(map(len, site.bucket.files().values())) >= quota:
+            raise fail(errno.EDQUOT)
+        return await stored(*args)
+
+    site.bucket._stored = checked
+
+
+@virtual_time
+async def test_keep_0_frees_the_copy_that_a_failed_upload_has_left():
+    site, new = Site(), noise(2, 40 * KIB)
+    set_quota(site, 60 * KIB)
+    async with opened(site) as volume:
+        await send(volume, f=noise(1, 40 * KIB))
+        await volume.write_bytes("/f", new)
+        assert not (await volume.heal()).clean
+
+    async with opened(site, keep=0) as volume:
+        await send(volume)
+
+    assert await data_objects(site) == [new]
+
+
+@virtual_time
+async def test_full_target_hint_names_the_offline_replica_that_prevents_expiry():
+    site = Site()
+    async with site.open() as volume:
+        await send(volume, f=b"1")
+        set_quota(site, 0)
+        volume.graph.node("b").crash()
+        await volume.write_bytes("/g", b"2")
+        await volume.heal()
+        hints = str(await volume.health())
+
+    assert "no space can be freed there while b is offline" in hints
+    assert "option keep" not in hints
+
+
+def test_keep_requires_a_unit_in_text_but_not_as_a_number():
+    def stack(keep):
+        return Follow("offsite", [Memory("m")], target=Memory("far"), keep=keep)
+
+    with pytest.raises(ValueError, match="write 14d for days"):
+        stack("14")
+    assert [stack(keep).keep for keep in ("0", "14d", 14)] == [0, 14 * DAY, 14]
+    assert "14s" in str(volgraph.to_spec(stack(14)))
+
+
+@virtual_time
+async def test_restore_tolerates_the_uploads_of_the_round_that_it_cancels(key_file):
+    site = Site(key_file=key_file, rate=10 * KIB)
+    async with opened(site, delay=5) as volume:
+        await send(volume, f=b"1")
+        await volume.write_bytes("/small", b"2")
+        await volume.write_bytes("/large", noise(1, 300 * KIB))
+        await anyio.sleep(7)
+        assert len(await data_objects(site)) == 2
+
+        assert (await volume.restore_offsite("/f", to="/r")).is_whole
+        assert (await volume.check_offsite()).is_whole
+        await anyio.sleep(MINUTE)
+
+    assert (await restored(site)).keys() == {"f", "small", "large", "r/f"}
 
 
 # --- checks of the target ---------------------------------------------------------------------------------------------

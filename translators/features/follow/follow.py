@@ -62,6 +62,14 @@ def _endpoint(value: str) -> str:
     return value.rstrip("/")
 
 
+def _retention(value: str) -> float:
+    """Require a unit. A number of days that is taken for seconds would erase the history."""
+    seconds: float = kinds.duration(0).read(value)
+    if seconds and value[-1].isdigit():
+        raise ValueError(f"'{value}' has no unit: write {value}d for days, {value}h for hours or {value}s for seconds")
+    return seconds
+
+
 @attrs.define(eq=False)
 class Follow(Translator, Placed):
     """Keep a one-way, asynchronous copy of the volume on another server or in a bucket. No caller waits for it.
@@ -111,9 +119,9 @@ class Follow(Translator, Placed):
         kinds.duration(0), default=5.0, help="the time from a change to the round that sends it"
     )
     keep: Converted[float] = option(
-        kinds.duration(0),
+        attrs.evolve(kinds.duration(0), read=_retention),
         default=7 * 86400.0,
-        help="how long replaced and deleted files stay on the target; 0: not at all",
+        help="how long replaced and deleted files stay on the target, with a unit; 0: not at all",
     )
     max_lag: Converted[float] = option(
         kinds.duration(0), default=3600.0, help="the lag beyond which the volume is degraded"

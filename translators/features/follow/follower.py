@@ -121,7 +121,9 @@ class Follower(Following, Diagnosable):
 
     def _begin(self) -> None:
         self._catalog = Catalog()
-        self._sender = Sender(self._child, self._store(self._catalog), self._changes, self._settings.exclude)
+        store = self._store(self._catalog)
+        self._new_keys = store.new_keys
+        self._sender = Sender(self._child, store, self._changes, self._settings.exclude)
         self._sender.rate = lambda: min([self._settings.rate, *(heal.request.rate for heal in self._heals)])
         self._sender.on_sent = self._report_sent
 
@@ -301,10 +303,7 @@ class Follower(Following, Diagnosable):
     def _remedies_for(self, cause: str, path: str = "") -> tuple[Remedy, ...]:
         name = self._node.name
         if cause == TARGET_FULL:
-            shorten = f"to give up history, lower option keep of {name} (0 frees all) and reload any running process"
-            free = shorten if self._settings.keep else "remove or exclude files"
-            wait = [Remedy(f"nothing is deleted while {self._sender.doubt}")] if self._sender.doubt else []
-            return Remedy(f"add space to {self._settings.location}"), Remedy(f"or, {free}"), *wait, RETRY
+            return *self._space_remedies(), RETRY
         if cause == MAY_BE_DAMAGED:
             restore = ("volgraph", "restore", "--from", name, "--to", "/restored", f"{SPEC}:{path or '/PATH'}")
             touch = Remedy("if the file is right, as after a write through mmap, touch it to have it sent")
@@ -313,6 +312,21 @@ class Follower(Following, Diagnosable):
             accept = Remedy("otherwise, to fill it again", ("volgraph", "heal", "--accept", name, SPEC))
             return Remedy("if its disk is not mounted, mount it"), accept
         return (RESTORE,) if cause == NOT_OWNER else ()
+
+    def _space_remedies(self) -> Iterator[Remedy]:
+        """Yield the ways to free a full target. Ransomware may have filled it, so a check precedes any expiry."""
+        name = self._node.name
+        yield Remedy(f"add space to {self._settings.location}")
+        if self._sender.doubt:
+            yield Remedy(f"no space can be freed there while {self._sender.doubt}: fix that first")
+        elif self._settings.keep:
+            check = "or give up history, but first check that the volume's files are intact; to see when they changed"
+            yield Remedy(check, ("volgraph", "restore", "--list", "--from", name, SPEC))
+            yield Remedy(
+                f"if they are intact, lower option keep of {name} (0 frees all) and reload any running process"
+            )
+        else:
+            yield Remedy("or, remove or exclude files")
 
     def _failure(self) -> Iterator[Problem]:
         """Yield the failure of the last round. One that time may cure is only a notice, until the lag is too long."""
@@ -414,6 +428,8 @@ class Follower(Following, Diagnosable):
     def _separate_store(self) -> Iterator[Store]:
         try:
             with closing(Catalog()) as catalog:
-                yield self._store(catalog)
+                store = self._store(catalog)
+                store.new_keys.update(self._new_keys)
+                yield store
         except sqlite3.Error as error:
             raise OSError(errno.EIO, f"cannot use a temporary file: {error}") from None

@@ -233,11 +233,11 @@ class History:
             ORDER BY until DESC LIMIT ?"""
         return [key for (key,) in self._run(sql, (sha256, KEYS_MAX))]
 
-    def is_being_replaced(self, sha256: str) -> bool:
-        """Return whether a current version with these contents may end with one of the next commits."""
-        sql = """SELECT 1 FROM versions WHERE sha256 = ? AND until = ?
-            AND (path IN (SELECT path FROM todo) OR path IN (SELECT path FROM unsaved))"""
-        return bool(self._one(sql, sha256, CURRENT))
+    def being_replaced(self, sha256: str) -> list[Row]:
+        """Return some current versions with these contents that may end with one of the next commits."""
+        sql = """SELECT fields FROM versions WHERE sha256 = ? AND until = ?
+            AND (path IN (SELECT path FROM todo) OR path IN (SELECT path FROM unsaved)) LIMIT ?"""
+        return [parse_row(fields) for (fields,) in self._run(sql, (sha256, CURRENT, KEYS_MAX))]
 
     def strays(self) -> Iterator[Stray]:
         return map(Stray._make, self._ordered("key", "since", "strays"))

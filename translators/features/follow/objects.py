@@ -138,7 +138,7 @@ class Objects:
     async def vacate(self, key: str) -> bool:
         """Save what is under a file's own path, if anything may need it. Return whether it may be replaced now."""
         store, catalog = self._store, self._catalog
-        if not store.keep_ns and not self._has_moved(key):
+        if not self._needs_copy(key):
             return True
         sha256 = await self._identify(key)
         if catalog.etag(key) is None:
@@ -151,6 +151,9 @@ class Objects:
             store.add_stray(saved)
         catalog.add_garbage(saved)
         return True
+
+    def _needs_copy(self, key: str) -> bool:
+        return bool(self._store.keep_ns) or self._has_moved(key)
 
     def _has_moved(self, key: str) -> bool:
         """Return whether the file that is stored under a key has another path now, as a rotated log has."""
@@ -201,7 +204,8 @@ class Objects:
 
     def _is_idle(self, key: str, etag: str | None) -> bool:
         """Return whether no upload has begun to use an object, or relies on it as the copy of what it replaces."""
-        is_awaited = key.startswith(OLD) and self._store.history.is_being_replaced(sha256_in(key))
+        replaced = self._store.history.being_replaced(sha256_in(key)) if key.startswith(OLD) else []
+        is_awaited = any(self._needs_copy(row.key) or not self._catalog.is_intact(row) for row in replaced)
         return self._catalog.etag(key) == etag and not (is_awaited or key in self._locks or self._catalog.is_used(key))
 
     async def _delete(self, keys: Sequence[str]) -> None:

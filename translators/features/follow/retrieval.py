@@ -30,6 +30,7 @@ from volgraph.translators.common.encryption import Unsealer
 from .catalog import Row
 from .helpers import for_each, paced, reason_of
 from .history import Version, is_within
+from .state import volume_id
 from .store import MARKER, META, OTHER, OTHER_KEY, Store, bytes_of, described_by, own_key
 from .target import RESERVED, Archived, Metadata
 
@@ -115,10 +116,15 @@ class Retrieval:
                     catalog.set_row(path, Row(gfid, stat.S_IFREG | 0o600, os.geteuid(), os.getegid(), now, 0, key=key))
 
     async def _note_unidentified(self) -> None:
-        """An object with a random key and no row is from an interrupted round, or its segment is lost."""
-        count = 0
+        """An object with a random key and no row is from an interrupted round, or its segment is lost.
+
+        The owner's running process knows its own uploads, such as those of the round that a restore has cancelled.
+        """
+        count, known = 0, self._store.new_keys
+        if known and await volume_id(self._volume) != self._store.owner:
+            known = set()
         async for key in paced(self._store.unindexed()):
-            count += bool(OTHER_KEY.fullmatch(key))
+            count += bool(OTHER_KEY.fullmatch(key)) and key not in known
         if count:
             reason = f"the index lacks {count:,} of these objects; files may be missing or outdated"
             self._note(RestoreOutcome.FAILED, OTHER.encode(), reason)

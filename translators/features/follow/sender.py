@@ -189,6 +189,7 @@ class Sender:
         await self._send_all(retry)
         if self._was_obstructed:  # a file has become a directory or the reverse, and the old one is deleted now
             await self._send_all(retry=True)
+        self._store.new_keys.clear()  # those of failed uploads
         await self._store.repair_copies()
         if self._delete_error is not None:
             raise self._delete_error

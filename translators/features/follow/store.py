@@ -267,6 +267,8 @@ class Store:
     bad_copies: dict[str, str] = attrs.field(init=False, factory=dict)
     """What is wrong with each copy whose twin is intact, by key."""
     has_unsaved_history: bool = attrs.field(init=False, default=False)
+    new_keys: set[str] = attrs.field(init=False, factory=set)
+    """The random keys that this process has chosen and not yet indexed. They are no sign of a lost segment."""
     _meta: dict[str, str] = attrs.field(init=False, factory=dict)
     """The etags of the owner record and the segments."""
     _key_record: str = attrs.field(init=False, default="")
@@ -285,7 +287,8 @@ class Store:
 
     def new_key(self, prefix: str = OTHER) -> str:
         digits = f"{self.seams.random.getrandbits(128):032x}"
-        return f"{prefix}{digits[:2]}/{digits[2:]}"
+        self.new_keys.add(key := f"{prefix}{digits[:2]}/{digits[2:]}")
+        return key
 
     # --- ownership ----------------------------------------------------------------------------------------------------
 
@@ -653,6 +656,9 @@ class Store:
                     is_new_state |= history.set_row(path, row, time)
                     batch.add_row(encode_row(path, row))
         await flush(pending)
+        async for key in paced(tuple(self.new_keys)):
+            if history.newest_with_key(key) or history.stray(key):
+                self.new_keys.discard(key)
 
     @property
     def snapshot_due(self) -> bool:
