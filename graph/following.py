@@ -34,11 +34,11 @@ class RestoreRequest:
     path: bytes = b""
     """The file or directory tree, relative to the root. It is empty for the whole volume."""
     overwrite: bool = False
-    """Replace the files that exist and differ."""
+    """Replace the files that exist and differ. One whose contents the target lacks is saved as a conflict copy."""
     take_over: bool = True
     """After a complete restore of the whole volume, make this volume the owner of the target."""
     anyway: bool = False
-    """Take the target over even if something was not restored."""
+    """Take the target over even if the result is not whole."""
     as_of: float | None = None
     """Restore the last state that the copy had at this time, in seconds since the epoch."""
     to: bytes | None = None
@@ -69,9 +69,12 @@ class RestoreOutcome(StrEnum):
     UNVERIFIED = "unverified"
     """The file was restored, but the index has no checksum for this version."""
     PARTIAL = "partial"
-    """The object was restored without its owner or one of its extended attributes. It may be private then."""
+    """The object was restored without its owner or one of its extended attributes. It may be private then.
+
+    Or its version of the requested time has been thinned, and the last one before that is used.
+    """
     EXISTS = "exists"
-    """The volume has a different object at this path, which was left as it is."""
+    """The volume has a different object, or different permissions, at this path. It was left as it is."""
     FAILED = "failed"
 
 
@@ -105,11 +108,16 @@ class RestoreReport:
     time: float | None = None
     """When the copy recorded the restored state, in seconds since the epoch."""
     pending: int = 0
-    """Unless a single file was requested: the number of changes of the volume that had not been sent at that time."""
+    """The number of changes of the volume that had not been sent at that time."""
     last_complete: float | None = None
     """If changes were pending: the time of the last state before that had none."""
     lacks_pending: bool = False
-    """Whether the result lacks those changes. They are the volume's own if it gets its latest state back in place."""
+    """Whether the result lacks those changes. They are the volume's own if it gets its latest state back in place.
+
+    The copy does not record which paths were pending, and this is false for a single file.
+    """
+    saved: int = 0
+    """The number of replaced objects that became conflict copies, because the target lacks their contents."""
 
     @property
     def is_whole(self) -> bool:

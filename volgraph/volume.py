@@ -216,7 +216,7 @@ class Volume(VolumeFiles):
 
         - `as_of`: restore the state at this time, a `datetime` or seconds since the epoch. Later files stay.
         - `to`: a directory of the volume in which to restore `path`, instead of its own.
-        - `overwrite`: replace the files that differ or cannot be read.
+        - `overwrite`: replace the files that differ or cannot be read. Unsent edits are saved as conflict copies.
         - `take_over`: after restoring the whole volume in place, make it the owner of the target. If something was not
           restored, that also needs `anyway`.
         """

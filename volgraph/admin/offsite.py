@@ -71,6 +71,7 @@ def restore_as_json(report: RestoreReport, with_notes: bool = True) -> dict[str,
         "pending": report.pending,
         "last_complete": report.last_complete,
         "lacks_pending": report.lacks_pending,
+        "saved": report.saved,
         "notes": [{"outcome": each.outcome, "path": os.fsdecode(each.path), "reason": each.reason} for each in notes],
     }
 
@@ -82,7 +83,7 @@ def restore_from_json(value: Any) -> RestoreReport:
         for each in value["notes"]
     ]
     report = RestoreReport(restored, size, unchanged, missed, bool(value["is_owner"]), bool(value["took_over"]), notes)
-    report.checked, report.pending = (int(value.get(key, 0)) for key in ("checked", "pending"))
+    report.checked, report.pending, report.saved = (int(value.get(key, 0)) for key in ("checked", "pending", "saved"))
     report.time, report.last_complete = (_time(value.get(key)) for key in ("time", "last_complete"))
     report.lacks_pending = bool(value.get("lacks_pending"))
     return report

@@ -53,7 +53,11 @@ def register(commands: Any) -> None:
         help="restore the state at this time: '2026-12-29 16:00', 16:00, 'yesterday 16:00', or an age such as 2h",
     )
     parser.add_argument("--to", metavar="DIR", help="put PATH into this directory of the volume instead")
-    parser.add_argument("--overwrite", action="store_true", help="replace files that differ or cannot be read")
+    parser.add_argument(
+        "--overwrite",
+        action="store_true",
+        help="replace files that differ or cannot be read; unsent edits become conflict copies",
+    )
     owner = parser.add_mutually_exclusive_group()
     owner.add_argument(
         "--no-takeover", action="store_true", help="leave the target to its present volume, as for a rehearsal"
@@ -173,8 +177,10 @@ def _check_summary(report: RestoreReport) -> Iterator[str | Remedy]:
     if report.pending:
         yield _pending_warning(report)
     if report.missed:
-        purpose = "if the volume still has all its files, move the damaged objects off the target; to send them again"
-        yield Remedy(purpose, ("volgraph", "heal", SPEC))
+        yield Remedy(
+            "if an object is named as damaged and the volume still has that file, move the object off the target"
+        )
+        yield Remedy("to send the missing objects of the present files again", ("volgraph", "heal", SPEC))
 
 
 def _summary(report: RestoreReport, args: argparse.Namespace, name: str, path: str) -> Iterator[str | Remedy]:
@@ -184,6 +190,8 @@ def _summary(report: RestoreReport, args: argparse.Namespace, name: str, path: s
     if args.as_of is not None and report.time is not None:
         same += ["--as-of", time_text(report.time)]
         yield f"this is the state of {time_text(report.time)}"
+    if report.saved:
+        yield f"{report.saved:,} saved as conflict copies (*.conflict-local-*), because the target lacks their contents"
     if args.to:
         yield f"the files are in {name}:{args.to}"
     if report.pending:
@@ -192,7 +200,9 @@ def _summary(report: RestoreReport, args: argparse.Namespace, name: str, path: s
         earlier = ("--as-of", time_text(report.last_complete), "--to", "/last-complete")
         yield _command("to restore that beside the present files", args, path, *earlier)
     if any(note.outcome is RestoreOutcome.EXISTS for note in report.notes):
-        yield _command("to replace the files that exist", args, path, "--overwrite", *same)
+        yield _command(
+            "to replace them, and save readable unsent edits as conflict copies", args, path, "--overwrite", *same
+        )
     elif not report.restored and args.as_of is None:
         yield _command("to see the earlier states", args, path, "--list")
     if report.took_over:
@@ -200,4 +210,4 @@ def _summary(report: RestoreReport, args: argparse.Namespace, name: str, path: s
         yield Remedy("to record that there", ("volgraph", "heal", SPEC))
     elif not report.is_owner and path == "/" and not (args.no_takeover or args.to):
         yield "the target still belongs to the volume that it was copied from"
-        yield _command("to take it over, and give up what was not restored", args, path, "--anyway", *same)
+        yield _command("to take it over, and give up what is missing", args, path, "--anyway", *same)

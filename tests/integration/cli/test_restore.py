@@ -138,10 +138,13 @@ def test_a_keeper_resumes_when_the_target_is_back_and_restores_for_other_process
             (folder / "b/docs/two").write_text("TWO")
             status, output = run("restore", "--overwrite", "v.vol", "/docs")
             assert (status, output.split()[:2]) == (0, ["1", "restored"])
+            assert "1 saved as conflict copies" in output
+            assert [each.read_text() for each in (folder / "b/docs").glob("two.conflict-local-*")] == ["TWO"]
+            assert run("heal", "v.vol")[0] == 0
 
             with volgraph.open_sync("v.vol") as volume:
                 version = volume.list_offsite("/docs/one")[0]
-                assert volume.check_offsite().checked == 2
+                assert volume.check_offsite().checked == 3
                 assert volume.restore_offsite("/docs/one", as_of=version.time, to="/old").time == version.time
                 assert volume.read_text("/old/one") == "one"
         finally:

@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.follow import NEVER, Site, contents_of, tree_of
+from tests.support.follow import NEVER, Site, contents_of, new_disks, tree_of
 from tests.support.small_s3 import SmallS3
 from volgraph import Translator
 from volgraph.admin.health import Health
@@ -127,7 +127,7 @@ async def test_thinning_spares_first_stable_hourly_and_last_versions(site, monke
         await anyio.sleep(6 * DAY)
         await send(volume)
 
-    found = [(await restored(site, time))["busy"] for time in times.values()]
+    found = [(await site.restored(as_of=time))[0]["/busy"]["data"] for time in times.values()]
     assert found == [b"first", b"first", b"first", b"stable", b"hourly", b"hourly", b"last"]
     assert len(await data_objects(site)) == 5
     assert await restored(site, times[b"brief too"], path="/other") == {"other": b"x"}
@@ -247,6 +247,28 @@ async def test_removal_frees_a_full_target_that_keeps_no_history(site):
     assert await restored(site) == {"b": b"x", "new": b"y"}
 
 
+@virtual_time
+@pytest.mark.parametrize("keep", [0, "1d"])
+@pytest.mark.parametrize("site", ["volume", "volume+key"], indirect=True)
+async def test_full_target_is_taken_over_after_keep_is_lowered(site, keep):
+    old = noise(1, 100 * KIB)
+    async with opened(site) as volume:
+        before = await send(volume, f=old)
+        await send(volume, f=b"new")
+    site.disks, limit = new_disks(), site.far.pages * 4 * KIB
+    await anyio.sleep(2 * DAY)
+    async with limited(site, limit, 100) as volume:
+        with pytest.raises(OSError, match=r"(?s)too full to be taken over.*restore --list.*option keep"):
+            await volume.restore_offsite()
+    assert await restored(site, before) == {"f": old}
+
+    async with limited(site, limit, 101, keep=keep) as volume:
+        assert (await volume.restore_offsite()).took_over
+        assert await restored(site) == {"f": b"new"}
+        await send(volume)
+        assert (await volume.check_offsite()).is_whole
+
+
 def set_quota(site, quota):
     """Make a bucket refuse all writes once it holds this many bytes."""
     stored = site.bucket._stored
@@ -289,14 +311,15 @@ async def test_full_target_hint_names_the_offline_replica_that_prevents_expiry()
     assert "option keep" not in hints
 
 
-def test_keep_requires_a_unit_in_text_but_not_as_a_number():
+def test_keep_requires_a_unit_in_text_but_not_as_a_number(tmp_path):
     def stack(keep):
         return Follow("offsite", [Memory("m")], target=Memory("far"), keep=keep)
 
     with pytest.raises(ValueError, match="write 14d for days"):
         stack("14")
     assert [stack(keep).keep for keep in ("0", "14d", 14)] == [0, 14 * DAY, 14]
-    assert "14s" in str(volgraph.to_spec(stack(14)))
+    volgraph.to_spec(stack(14)).save(tmp_path / "v.vol")
+    assert "option keep 14s" in (tmp_path / "v.vol").read_text()
 
 
 @virtual_time

@@ -31,7 +31,7 @@ from volgraph.graph.admin import Diagnosable, Following
 from volgraph.graph.following import Lag, RestorePoint, RestoreProgress, RestoreReport, RestoreRequest
 from volgraph.graph.healing import HealItem, HealProgress, HealReport, HealRequest, NamedPath
 from volgraph.graph.helpers import STEP_NS
-from volgraph.graph.status import SPEC, Impact, Problem, Remedy, cause_of, one_line, remedies_of
+from volgraph.graph.status import SPEC, Impact, Problem, Remedy, cause_of, one_line, remedies_of, with_remedies
 from volgraph.graph.status.text import duration, lag_text
 from volgraph.translators.common.encryption import Secret
 
@@ -39,7 +39,7 @@ from .catalog import TIME_MAX, Catalog, Lane
 from .changes import Changes
 from .helpers import paced, reason_of
 from .objects import NO_SPACE
-from .restore import Restore
+from .restore import RESUME, Restore
 from .retrieval import Check, restore_points
 from .sender import RETRY_SECONDS_MAX, Sender, retry_seconds
 from .state import SUMMARY_PREFIX, Summary
@@ -303,7 +303,7 @@ class Follower(Following, Diagnosable):
     def _remedies_for(self, cause: str, path: str = "") -> tuple[Remedy, ...]:
         name = self._node.name
         if cause == TARGET_FULL:
-            return *self._space_remedies(), RETRY
+            return *self._space_remedies(self._sender.doubt), RETRY
         if cause == MAY_BE_DAMAGED:
             restore = ("volgraph", "restore", "--from", name, "--to", "/restored", f"{SPEC}:{path or '/PATH'}")
             touch = Remedy("if the file is right, as after a write through mmap, touch it to have it sent")
@@ -313,12 +313,12 @@ class Follower(Following, Diagnosable):
             return Remedy("if its disk is not mounted, mount it"), accept
         return (RESTORE,) if cause == NOT_OWNER else ()
 
-    def _space_remedies(self) -> Iterator[Remedy]:
+    def _space_remedies(self, doubt: str = "") -> Iterator[Remedy]:
         """Yield the ways to free a full target. Ransomware may have filled it, so a check precedes any expiry."""
         name = self._node.name
         yield Remedy(f"add space to {self._settings.location}")
-        if self._sender.doubt:
-            yield Remedy(f"no space can be freed there while {self._sender.doubt}: fix that first")
+        if doubt:
+            yield Remedy(f"no space can be freed there while {doubt}: fix that first")
         elif self._settings.keep:
             check = "or give up history, but first check that the volume's files are intact; to see when they changed"
             yield Remedy(check, ("volgraph", "restore", "--list", "--from", name, SPEC))
@@ -413,6 +413,10 @@ class Follower(Following, Diagnosable):
             try:
                 with self._separate_store() as store:
                     report = await Restore(self._child, store, request, progress).run()
+            except OSError as error:
+                if cause_of(error) == TARGET_FULL:
+                    with_remedies(error, [*self._space_remedies(), RESUME])
+                raise
             finally:
                 self._changes.record_everything()
                 self._node.rise(ObjectsChanged(self._node))

@@ -179,15 +179,29 @@ class History:
         """Return the time for a new state. Times increase even if the clock is set back."""
         return max(now, self.latest.time + SPACING_NS if self.latest else 1)
 
-    def states(self, top: bytes = b"", with_damaged: bool = False) -> Iterator[State]:
-        """Yield the states, oldest first, in which no file at or below `top` has been thinned."""
+    def state_at(self, time: int) -> State | None:
+        found = self._one("SELECT * FROM states WHERE time <= ? ORDER BY time DESC LIMIT 1", time)
+        return found and State(*found)
+
+    def gaps(self, top: bytes) -> Iterator[Gap]:
+        """Yield the gaps at or below a path, oldest first."""
         every_gap = self._ordered("since, path", "until", "versions INDEXED BY versions_gaps", "fields IS NULL")
-        gaps = (Gap(path, since, until) for since, path, until in every_gap if is_within(path, top))
+        return (Gap(path, since, until) for since, path, until in every_gap if is_within(path, top))
+
+    def row_before(self, gap: Gap) -> Row | None:
+        """Return the last version before a gap, unless it has expired."""
+        sql = "SELECT fields FROM versions WHERE path = ? AND since < ? AND fields NOT NULL ORDER BY since DESC LIMIT 1"
+        found = self._one(sql, gap.path, gap.since)
+        return found and parse_row(found[0])
+
+    def states(self, top: bytes = b"") -> Iterator[State]:
+        """Yield the states, oldest first, in which no file at or below `top` has been thinned."""
+        gaps = self.gaps(top)
         gap, thinned_until = next(gaps, None), 0
         for time, pending in self._ordered("time", "pending", "states"):
             while gap is not None and gap.since <= time:
                 thinned_until, gap = max(thinned_until, gap.until), next(gaps, None)
-            if time >= thinned_until and (with_damaged or pending != UNKNOWN):
+            if time >= thinned_until and pending != UNKNOWN:
                 yield State(time, pending)
 
     def versions(self, path: bytes | None = None) -> Iterator[Version]:

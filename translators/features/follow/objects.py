@@ -13,17 +13,19 @@ import unicodedata
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 
 from volgraph.translators.common.encryption import Unsealer
 
 from .catalog import SMALL_BYTES, Row
-from .helpers import Locks, for_each, paced
+from .helpers import Locks, for_each, paced, run_steps
 from .store import MARKER, OLD, OTHER, OTHER_KEY, UNINDEXED, Outdated, Store, bytes_of, old_key, own_key, sha256_in
 from .target import RESERVED, STAGING, Archived, KeyRefused, Metadata, Source
 
 log = logging.getLogger("volgraph")
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
+DELETE_BATCH = 1000
 UNKNOWN_ETAG = "?"
 """Stands for the etag after a write that failed, and may still have taken effect."""
 
@@ -201,6 +203,17 @@ class Objects:
         if keys:
             await self._delete(keys)
         return len(keys)
+
+    async def delete_expired(self) -> None:
+        """Free space outside a round: delete the history that is older than `keep`. The next round records that."""
+        store, catalog = self._store, self._catalog
+        log.info("%s is full: deleting the versions that have been unused for longer than keep", store.location)
+        await run_steps(store.history.check_out())
+        await self.find_garbage()  # after the expiry, the objects would be taken for strays
+        await run_steps(store.history.expire(store.seams.clock.time_ns() - store.keep_ns))
+        garbage = ((key, True) for key, _, is_ours in catalog.garbage() if is_ours)
+        while batch := list(islice(garbage, DELETE_BATCH)):
+            await self.collect(batch, lambda key: not _is_path(key) or bool(catalog.sha256(key)))
 
     def _is_idle(self, key: str, etag: str | None) -> bool:
         """Return whether no upload has begun to use an object, or relies on it as the copy of what it replaces."""

@@ -24,15 +24,17 @@ from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Iatt, Loc, NewAttributes, S
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.following import RestoreOutcome, RestoreProgress, RestoreReport, RestoreRequest
 from volgraph.graph.sparse import write_sparse
+from volgraph.graph.status import SPEC, Remedy, refusal
 
 from .catalog import Entry, Row
 from .helpers import ancestors_of, for_each, look_up, making, name_of, paced, parent_of, reason_of
+from .objects import NO_SPACE, Objects
 from .retrieval import CONCURRENCY, MISSING, NO_CHECKSUM, Retrieval
 from .scanner import RESTORING
 from .state import new_volume_id, volume_id
-from .store import META, Outdated, Store, bytes_of
+from .store import META, TARGET_FULL, Outdated, Store, bytes_of
 from .target import PIECE_BYTES
-from .unreadable import UNREADABLE, Exists, UnreadableFiles, find_readable
+from .unreadable import UNREADABLE, Exists, UnreadableFiles, find_readable, save_as_conflict_copy
 
 log = logging.getLogger("volgraph")
 
@@ -42,6 +44,12 @@ ACCESS_ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
 UNFINISHED = stat.S_ISVTX | 0o700
 """The mode of a new directory until its entries are restored. By it, a later restore knows that it must finish one."""
 DIFFERENT = "the volume has a different version"
+RESUME = Remedy("then repeat this restore, which resumes")
+FREE_SPACE = (
+    Remedy("add space, or remove files that you do not need"),
+    Remedy("a restore does not expire a trash; if there is one, to see its items", ("volgraph", "trash", "list", SPEC)),
+    Remedy("volgraph trash empty frees their space, and deletes them permanently"),
+)
 
 
 class Occupant(NamedTuple):
@@ -49,6 +57,8 @@ class Occupant(NamedTuple):
 
     equal: Iatt | None = None
     """The object, if it has the row's contents."""
+    different: Iatt | None = None
+    """The object, if it is readable and has other contents."""
     why_replaced: str = ""
     in_conflict: bool = False
 
@@ -63,6 +73,8 @@ class Restore(Retrieval):
         super().__init__(volume, store, request, progress)
         self._call = Call()
         self._unreadable = UnreadableFiles(volume, request.overwrite)
+        self._saving = anyio.Lock()
+        """Held while a conflict copy gets its name, since long names may be truncated to the same one."""
         self._base = b"" if request.to is None else parent_of(request.path)
 
     async def run(self) -> RestoreReport:
@@ -70,10 +82,18 @@ class Restore(Retrieval):
         await self._select_state()
         report.is_owner = await volume_id(self._volume) == self._store.owner
         is_repair = report.is_owner and request.as_of is None and request.to is None
-        report.lacks_pending = report.pending > 0 and not is_repair
+        top = self._catalog.row(request.path)
+        report.lacks_pending = report.pending > 0 and not is_repair and (top is None or top.is_dir)
         takes_over = request.take_over and not report.is_owner and not request.path and request.to is None
         await self._note_gaps(everywhere=takes_over)
-        await self._restore_objects()
+        try:
+            await self._restore_objects()
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            raise refusal(
+                errno.ENOSPC, "the volume is full, so the restore is incomplete", *FREE_SPACE, RESUME
+            ) from None
         if takes_over:
             await self._take_over()
         return report
@@ -86,9 +106,26 @@ class Restore(Retrieval):
             await store.verify()
         except Outdated:
             self._note(RestoreOutcome.FAILED, META.encode(), "another volume has written to the target meanwhile")
-        if self._request.anyway or not report.missed:
-            await store.take_over(await volume_id(self._volume) or await new_volume_id(self._volume))
-            report.is_owner = report.took_over = True
+        if not (self._request.anyway or report.is_whole):
+            return
+        owner = await volume_id(self._volume) or await new_volume_id(self._volume)
+        if not await self._write_owner(owner):
+            with suppress(Outdated):  # only the owner runs rounds, so nothing else could free space
+                await Objects(store).delete_expired()
+            if not await self._write_owner(owner):
+                fact = f"the restore has finished, but {store.location} is too full to be taken over"
+                raise refusal(errno.ENOSPC, fact, cause=TARGET_FULL)
+        report.is_owner = report.took_over = True
+
+    async def _write_owner(self, owner: str) -> bool:
+        """Return False if the target is full."""
+        try:
+            await self._store.take_over(owner)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            return False
+        return True
 
     def _rows(self) -> Iterator[tuple[bytes, Row]]:
         return self._catalog.rows(self._request.path)
@@ -175,9 +212,14 @@ class Restore(Retrieval):
         may_change = self._request.overwrite or (is_new_volume and not path)
         if row is not None and (is_unfinished or (may_change and self._is_requested(path))):
             await self._set_attributes(path, gfid, row)
-        elif row is not None and is_new_volume and self._is_requested(path):
-            with suppress(PermissionError):
-                await self._volume.setattr(self._call, Loc(gfid), NewAttributes(mtime_ns=row.mtime))
+        elif row is not None and self._is_requested(path):
+            iatt = (await self._volume.stat(self._call, Loc(gfid))).iatt
+            if not await self._has_permissions(iatt, row):
+                self._note_permissions(path, iatt, row)
+                self._report.unchanged -= path != self._base
+            if is_new_volume:
+                with suppress(PermissionError):
+                    await self._volume.setattr(self._call, Loc(gfid), NewAttributes(mtime_ns=row.mtime))
         await self._volume.fsyncdir(self._call, Fd(gfid, is_dir=True))
 
     # --- files, symlinks and special files ----------------------------------------------------------------------------
@@ -193,10 +235,14 @@ class Restore(Retrieval):
             return
         volume, call, place = self._volume, self._call, Loc(parent=Gfid(parent.gfid), name=name_of(path))
         if iatt := (await self._occupant(path, row, place, is_final=not self._may_be_newer(row))).equal:
+            is_unchanged = await self._has_permissions(iatt, row)
             if self._request.overwrite:
                 await self._set_attributes(path, iatt.gfid, row)
+                self._report.restored += not is_unchanged
+            elif not is_unchanged:
+                self._note_permissions(path, iatt, row)
             self._catalog.set_entry(Entry.of(path, iatt))
-            self._report.unchanged += 1
+            self._report.unchanged += is_unchanged
             return
         staged = Loc(parent=place.parent, name=RESTORING + hashlib.sha256(place.name).hexdigest()[:16].encode())
         with suppress(FileNotFoundError):  # left by an interrupted restore
@@ -271,20 +317,34 @@ class Restore(Retrieval):
                 raise
             reason = await self._unreadable.reason_to_replace(self._destination(path), error)
             return Occupant(why_replaced=reason, in_conflict=isinstance(error, ReplicasDiffer))
-        if iatt.is_dir:
+        if iatt.is_dir and not self._request.overwrite:
             raise Exists("the volume has a directory here")
         if row.gfid in self._sharded:
             raise OSError(errno.EEXIST, "a first block does not replace a whole file")
         if is_final and not self._request.overwrite:
             raise Exists(DIFFERENT)
-        return Occupant(why_replaced=DIFFERENT)
+        return Occupant(different=iatt, why_replaced=DIFFERENT)
 
     async def _vacate(self, path: bytes, place: Loc, occupant: Occupant) -> None:
-        """Log that an object is about to be replaced, and save its versions if they are in conflict."""
+        """Log that an object is about to be replaced, and save it if it is in conflict or the only copy."""
         if occupant.why_replaced:
             log.info("restore replaces %r: %s", os.fsdecode(self._destination(path)), occupant.why_replaced)
         if occupant.in_conflict:
             await self._unreadable.save_versions(self._destination(path), place)
+        elif occupant.different and await self._is_only_copy(path, occupant.different):
+            async with self._saving:
+                await save_as_conflict_copy(self._volume, self._destination(path), place, "local")
+            self._report.saved += 1
+
+    async def _is_only_copy(self, path: bytes, iatt: Iatt) -> bool:
+        """Return whether an object may have contents that the target could not give back."""
+        if iatt.is_file:
+            return iatt.size > 0 and not self._store.retains(await self._sha256(iatt))
+        if iatt.is_symlink:
+            target = (await self._volume.readlink(self._call, Loc(iatt.gfid), 4096)).target
+            versions = self._store.history.versions(path) if self._store.keep_ns else ()
+            return all(bytes_of(each.row.target) != target for each in versions)
+        return iatt.is_dir
 
     async def _is_equal(self, iatt: Iatt, row: Row) -> bool:
         """Return whether an object of the volume has the type and the contents of a row."""
@@ -294,12 +354,32 @@ class Restore(Retrieval):
             return (await self._volume.readlink(self._call, Loc(iatt.gfid), 4096)).target == bytes_of(row.target)
         if not iatt.is_file or iatt.size != row.size:
             return not iatt.is_file and iatt.rdev == row.rdev
+        return await self._sha256(iatt) == row.sha256
+
+    async def _sha256(self, iatt: Iatt) -> str:
         digest = hashlib.sha256()
         async for offset in paced(range(0, iatt.size, PIECE_BYTES), 1):
             digest.update(await read_in_full(self._volume, self._call, Fd(iatt.gfid), PIECE_BYTES, offset))
-        return digest.hexdigest() == row.sha256
+        return digest.hexdigest()
 
     # --- attributes ---------------------------------------------------------------------------------------------------
+
+    async def _has_permissions(self, iatt: Iatt, row: Row) -> bool:
+        """Return whether an object has the owner, the mode and the ACLs of a row."""
+        if (iatt.uid, iatt.gid) != (row.uid, row.gid) or (iatt.mode != row.mode and not iatt.is_symlink):
+            return False
+        acls = {name: await self._get_acl(Loc(iatt.gfid), name) for name in _acl_names(row)}
+        return all(value == dict(row.xattrs).get(name, "") for name, value in acls.items())
+
+    def _note_permissions(self, path: bytes, iatt: Iatt, row: Row) -> None:
+        """Report other permissions. The private ones that `_set_attributes` falls back to must not fail a rerun."""
+        is_private = iatt.is_symlink or stat.S_IMODE(iatt.mode) == row.mode & stat.S_IRWXU
+        has_acl = not {ACCESS_ACL, DEFAULT_ACL}.isdisjoint(dict(row.xattrs))
+        may_be_fallback = has_acl or (iatt.uid, iatt.gid) != (row.uid, row.gid)
+        if is_private and may_be_fallback and iatt.uid in (row.uid, os.geteuid()):
+            self._note(RestoreOutcome.PARTIAL, self._destination(path), "it lacks its owner or its ACL, and is private")
+        else:
+            self._note(RestoreOutcome.EXISTS, self._destination(path), "it has a different mode, owner or ACL")
 
     async def _set_attributes(self, path: bytes, gfid: Gfid, row: Row) -> None:
         """Set exactly the row's permissions, or else private ones.
@@ -321,7 +401,7 @@ class Restore(Retrieval):
         is_exact = await is_set("its owner", lambda: volume.setattr(call, loc, NewAttributes(uid=row.uid, gid=row.gid)))
         for name in sorted(xattrs.keys() - {ACCESS_ACL, DEFAULT_ACL}):
             await is_set(name, partial(volume.setxattr, call, loc, {name: bytes.fromhex(xattrs[name])}))
-        for name in () if is_symlink else (DEFAULT_ACL, ACCESS_ACL) if row.is_dir else (ACCESS_ACL,):
+        for name in _acl_names(row):
             is_exact = is_exact and await is_set("its ACL", partial(self._set_acl, loc, name, xattrs.get(name)))
         if not is_exact:
             mode &= stat.S_IRWXU
@@ -335,13 +415,21 @@ class Restore(Retrieval):
         """With None, remove the ACL that the object may have inherited from its directory."""
         if value is not None:
             await self._volume.setxattr(self._call, loc, {name: bytes.fromhex(value)})
-            return
+        elif await self._get_acl(loc, name):
+            await self._volume.removexattr(self._call, loc, name)
+
+    async def _get_acl(self, loc: Loc, name: str) -> str:
+        """Return an ACL in hex, or "" if there is none."""
         try:
-            if (await self._volume.getxattr(self._call, loc, name)).values:
-                await self._volume.removexattr(self._call, loc, name)
+            return (await self._volume.getxattr(self._call, loc, name)).values.get(name, b"").hex()
         except OSError as error:
             if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
                 raise
+            return ""
+
+
+def _acl_names(row: Row) -> tuple[str, ...]:
+    return () if stat.S_ISLNK(row.mode) else (DEFAULT_ACL, ACCESS_ACL) if row.is_dir else (ACCESS_ACL,)
 
 
 def _is_same(one: Row, other: Row) -> bool:

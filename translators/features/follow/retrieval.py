@@ -45,6 +45,7 @@ FAILURES_MAX = 100
 MISSED = (RestoreOutcome.EXISTS, RestoreOutcome.FAILED)
 DAMAGED, MISSING = "it is damaged on the target", "it is missing on the target"
 NO_CHECKSUM = "the index has no checksum for this version"
+THINNED = "its version of that time has been thinned"
 SHARDS = b".shard"
 SHARD = re.compile(re.escape(SHARDS) + rb"/([0-9a-f-]{36})\.[0-9]+")
 """A block of `features/shard`, named after the gfid of its file."""
@@ -83,15 +84,28 @@ class Retrieval:
             await for_each(store.unindexed(), self._adopt, CONCURRENCY)
         else:
             try:
-                state = await store.rewind(round(request.as_of * 10**6) * 1000, request.path)
+                state = await store.rewind(round(request.as_of * 10**6) * 1000)
             except FileNotFoundError as error:
                 raise with_remedies(error, [_listing(request.path)]) from None
+            await self._substitute_thinned(state.time)
         if state is not None:
-            report.time, top = _seconds(state.time), self._catalog.row(request.path)
-            if state.pending > 0 and (top is None or top.is_dir):
+            report.time = _seconds(state.time)
+            if state.pending > 0:
                 complete = (each.time for each in store.history.states(request.path) if not each.pending)
                 earlier = (_seconds(time) for time in complete if time < state.time)
                 report.pending, report.last_complete = state.pending, max(earlier, default=None)
+
+    async def _substitute_thinned(self, time: int) -> None:
+        """Select the previous version of each file whose version at this time has been thinned."""
+        history = self._store.history
+        async for gap in paced(history.gaps(self._request.path)):
+            if not gap.since <= time < gap.until:
+                continue
+            if (row := history.row_before(gap)) and row.key:
+                self._catalog.set_row(gap.path, row)
+                self._note(RestoreOutcome.PARTIAL, b"/" + gap.path, f"{THINNED}; the last one before it is used")
+            else:
+                self._note(RestoreOutcome.FAILED, b"/" + gap.path, f"{THINNED}; only later ones are stored")
 
     async def _note_gaps(self, everywhere: bool) -> None:
         """Note what the selected state may lack. With `everywhere`, include what only later states may lack."""
@@ -103,7 +117,7 @@ class Retrieval:
         if latest is None and not report.missed:
             self._note(RestoreOutcome.FAILED, META.encode(), "there is no index; files may be missing")
         if path and not report.missed and next(self._catalog.rows(path), None) is None:
-            raise _not_found(store, path)
+            raise _not_found(store, path, report.pending)
         await self._note_split_files()
 
     async def _adopt(self, key: str) -> None:
@@ -226,7 +240,11 @@ class Check(Retrieval):
             if self._is_fatal(error):
                 raise
             which = "object" if is_present else "an earlier version, object"
-            self._note(RestoreOutcome.FAILED, path, f"{which} {key}: {reason_of(error)}")
+            reason, current = f"{which} {key}: {reason_of(error)}", self._catalog.row(bytes_of(key))
+            holds_another = current is not None and current.key == key and current.sha256 != row.sha256
+            if not is_present and (error.errno == errno.ENOENT or holds_another):
+                reason = "an earlier version is missing on the target; this is reported until it expires"
+            self._note(RestoreOutcome.FAILED, path, reason)
         else:
             self._report.checked += found is row
             if found is not row:
@@ -287,8 +305,9 @@ def _listing(path: bytes) -> Remedy:
     return Remedy("to see the available times", ("volgraph", "restore", "--list", f"{SPEC}:/{os.fsdecode(path)}"))
 
 
-def _not_found(store: Store, path: bytes) -> OSError:
-    error = OSError(errno.ENOENT, f"not found on {store.location}", os.fsdecode(b"/" + path))
+def _not_found(store: Store, path: bytes, pending: int = 0) -> OSError:
+    incomplete = f", whose state is incomplete, with {pending:,} pending" if pending else ""
+    error = OSError(errno.ENOENT, f"not found on {store.location}{incomplete}", os.fsdecode(b"/" + path))
     return with_remedies(error, [_listing(path)] if next(store.history.versions(path), None) else [])
 
 

@@ -23,7 +23,7 @@ from volgraph.translators.common.encryption import Sealer
 from .catalog import Entry, Lane, Row, Todo
 from .changes import Changes
 from .helpers import Locks, ancestors_of, for_each, look_up, paced, reason_of, together
-from .objects import NO_SPACE, Objects
+from .objects import DELETE_BATCH, NO_SPACE, Objects
 from .reader import Skipped, Unstable, VersionReader
 from .scanner import Scanner
 from .state import new_volume_id, volume_id
@@ -47,7 +47,6 @@ LARGE_CONCURRENCY = 4
 CYCLE_SECONDS = 10.0
 """During long uploads: the interval between scans, removals and index segments."""
 RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 2.0, 300.0
-DELETE_BATCH = 1000
 LINKS_MAX = 10
 """The number of hard links of a file that are searched for a version of it."""
 COMPARED_BYTES_MAX = 64 << 20

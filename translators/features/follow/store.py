@@ -559,13 +559,9 @@ class Store:
 
     # --- reading the history ------------------------------------------------------------------------------------------
 
-    async def rewind(self, as_of: int, top: bytes = b"") -> State:
-        """Give the catalog the rows of the last state up to a time in which nothing at or below `top` was thinned."""
-        chosen = None
-        async for state in paced(self.history.states(top, with_damaged=True)):
-            if state.time > as_of:
-                break
-            chosen = state
+    async def rewind(self, as_of: int) -> State:
+        """Give the catalog the rows of the last state up to a time. A file that was thinned there has no row."""
+        chosen = self.history.state_at(as_of)
         if chosen is None:
             raise OSError(errno.ENOENT, f"{self.location} has no state of that time")
         if chosen.pending == UNKNOWN and not self.damage:
@@ -581,6 +577,11 @@ class Store:
         keys += [] if catalog.sha256(row.key) else [row.key]
         keys += self.history.keys_of(row.sha256)
         return [key for key in dict.fromkeys(keys) if catalog.etag(key) is not None]
+
+    def retains(self, sha256: str) -> bool:
+        """Return whether the target has these contents, and keeps them after the volume has dropped them."""
+        has_object = self.catalog.key_with(sha256) or self.catalog.etag(old_key(sha256))
+        return bool(self.keep_ns and has_object) and self.history.size_of(sha256) is not None
 
     def is_indexed(self, key: str) -> bool:
         """Return whether the index or its history explains an object."""

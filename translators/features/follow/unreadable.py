@@ -91,7 +91,7 @@ class UnreadableFiles:
                     await self._resolve(mirror, healable, place, Resolution(source=replica.name))
                     with suppress(ReplicasDiffer):
                         if await find_readable(self._volume, place) is not None:
-                            await self._rename_aside(path, place, replica.name)
+                            await save_as_conflict_copy(self._volume, path, place, replica.name)
                         return
         raise OSError(errno.EIO, UNRESOLVED)
 
@@ -106,15 +106,17 @@ class UnreadableFiles:
             if iatt is not None:
                 await healable.heal(HealRequest(scope={iatt.gfid: b""}, resolve=choice, conflicts=[iatt.gfid]))
 
-    async def _rename_aside(self, path: bytes, place: Loc, replica: str) -> None:
-        day = time.strftime("%Y-%m-%d", time.gmtime(self._volume.seams.clock.time_ns() // 10**9))
-        tag = f".conflict-{replica.replace('/', '-')[:64]}-{day}"
-        for number in count(1):
-            name = version_of(place.name, tag if number == 1 else f"{tag}-{number}")
-            if await look_up(self._volume, Call(), place.parent, name) is None:
-                break
-        await self._volume.rename(Call(), place, Loc(parent=place.parent, name=name))
-        log.warning("%r: the version of %s is saved as %r", os.fsdecode(path), replica, os.fsdecode(name))
+
+async def save_as_conflict_copy(volume: Translator, path: bytes, place: Loc, origin: str) -> None:
+    """Rename the object at a place. `origin`, such as a replica, becomes part of its name."""
+    day = time.strftime("%Y-%m-%d", time.gmtime(volume.seams.clock.time_ns() // 10**9))
+    tag = f".conflict-{origin.replace('/', '-')[:64]}-{day}"
+    for number in count(1):
+        name = version_of(place.name, tag if number == 1 else f"{tag}-{number}")
+        if await look_up(volume, Call(), place.parent, name) is None:
+            break
+    await volume.rename(Call(), place, Loc(parent=place.parent, name=name))
+    log.warning("%r: a version that the restore replaces is saved as %r", os.fsdecode(path), os.fsdecode(name))
 
 
 def _missing_disk(node: NodeStatus) -> str:

@@ -139,7 +139,64 @@ async def test_state_with_pending_uploads_is_not_whole_and_names_the_last_comple
 
     assert (report.is_whole, report.missed, report.last_complete) == (False, 0, complete.time)
     assert report.pending == incomplete.pending > 0
-    assert (await site.restored(path="/other", as_of=incomplete.time))[1].is_whole
+    _, single = await site.restored(path="/other", as_of=incomplete.time)
+    assert (single.is_whole, single.pending) == (True, incomplete.pending)
+    with pytest.raises(FileNotFoundError, match="pending"):
+        await site.restored(path="/tuesday", as_of=incomplete.time)
+    async with site.open(new_disks()) as volume:
+        for anyway in (False, True):
+            assert (await volume.restore_offsite(as_of=incomplete.time, anyway=anyway)).took_over == anyway
+
+
+@pytest.mark.parametrize(("keep", "outcome", "log"), [("1d", "partial", {"/log": b"1"}), ("2h", "failed", {})])
+async def test_thinned_file_is_named_and_the_rest_of_its_state_is_restored(keep, outcome, log):
+    site = Site(keep=keep)
+    async with site.open() as volume:
+        await anyio.sleep(3600 - await send(volume) % 3600)
+        await send(volume, log=b"1")
+        time = await send(volume, log=b"22", doc=b"precious")
+        await anyio.sleep(300)
+        await send(volume, log=b"333", doc=None)
+        for seconds in (3600, 3400):  # a round that thins, and one that may expire the first version
+            await anyio.sleep(seconds)
+            await send(volume)
+
+    tree, report = await site.restored(as_of=time)
+
+    assert (contents_of(tree), notes_of(report)) == ({"/doc": b"precious", **log}, [(outcome, "/log")])
+
+
+# --- what the volume already has --------------------------------------------------------------------------------------
+
+
+async def test_overwrite_saves_only_what_the_target_lacks():
+    async with Site().open() as volume:
+        await volume.mkdir("/was-dir")
+        before = await send(volume, sent=b"1", unsent=b"2", dir=b"3", link=b"4")
+        expected = await files_of(volume)
+        await send(volume, sent=b"in the history", dir=None, link=None)
+        await volume.rmdir("/was-dir")
+        await volume.mkdir("/dir")
+        await volume.symlink("elsewhere", "/link")
+        for path in ("/unsent", "/dir/f", "/was-dir"):
+            await volume.write_bytes(path, path.encode())
+
+        report = await volume.restore_offsite(as_of=before, overwrite=True)
+        files = await files_of(volume)
+
+    saved = {files.pop(path) for path in list(files) if ".conflict-local-" in path}
+    assert (report.is_whole, report.saved) == (True, 4)
+    assert (files, saved) == (expected, {b"/unsent", b"/dir/f", b"/was-dir"})
+
+
+async def test_full_volume_error_points_to_the_trash():
+    site = Site()
+    async with site.open() as volume:
+        await send(volume, f=b"1" * 200_000)
+
+    async with site.open_over(Memory("small", size_limit=100_000)) as volume:
+        with pytest.raises(OSError, match=r"(?s)the volume is full.*volgraph trash list"):
+            await volume.restore_offsite()
 
 
 # --- damaged targets --------------------------------------------------------------------------------------------------
@@ -161,6 +218,21 @@ async def test_check_reads_shared_objects_once_and_writes_nothing(key_file):
 
     assert (report.is_whole, report.checked, report.bytes) == (True, 2, 3)
     assert site.link.requests.keys() == {"list", "get"}
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+async def test_check_does_not_blame_the_current_object_for_a_missing_version(is_moved):
+    site = Site()
+    async with site.open() as volume:
+        await send(volume, f=b"1")
+        await send(volume, f=b"22")
+        del site.bucket.objects[next(key for key in site.bucket.objects if key.startswith(".volgraph/old/"))]
+        if is_moved:
+            site.bucket._etag = lambda key: "another provider's"
+
+        [note] = (await volume.check_offsite()).notes
+
+    assert note.reason.startswith("an earlier version is missing")
 
 
 @pytest.mark.parametrize("fields", [(), ("size", "seen")], ids=["current", "earlier-release"])
@@ -280,7 +352,7 @@ async def test_file_on_an_offline_disk_is_never_replaced():
         volume.graph.node("b").restart()
         await anyio.sleep(5)
 
-        kept = [path for path, data in (await files_of(volume)).items() if data == b"later"]
+        kept = [path for path, data in (await files_of(volume)).items() if data == b"later" and path in POOL_FILES]
 
     assert (report.restored, len(kept)) == (2, 2)
     assert all(("failed", path) in notes_of(report) for path in kept)
@@ -388,5 +460,26 @@ async def test_file_is_private_if_its_permissions_cannot_be_set(refused):
         await send(volume)
 
     async with site.open_over(Faulty("new", [Memory("m")], refused=refused)) as volume:
-        assert notes_of(await volume.restore_offsite("/f")) == [("partial", "/f")]
-        assert await mode_of(volume, "/f") == 0o700
+        for _ in range(2):
+            assert notes_of(await volume.restore_offsite("/f")) == [("partial", "/f")]
+            assert await mode_of(volume, "/f") == 0o700
+
+
+@pytest.mark.parametrize(
+    "change", [("chmod", 0o777), ("chmod", 0o700), ("setxattr", ACCESS, ACL)], ids=["777", "700", "acl"]
+)
+async def test_changed_permissions_are_reported_and_restored_with_overwrite(change):
+    async with Site().open() as volume:
+        await volume.mkdir("/d")
+        await volume.write_bytes("/d/f", b"1")
+        for path in ("/d", "/d/f"):
+            await volume.chmod(path, 0o770)  # the ACL implies the same mode
+        before, expected = await send(volume), await tree_of(volume)
+        for path in ("/d", "/d/f"):
+            await getattr(volume, change[0])(path, *change[1:])
+
+        report = await volume.restore_offsite(as_of=before)
+        assert (notes_of(report), report.unchanged) == ([("exists", "/d/f"), ("exists", "/d")], 0)
+
+        await volume.restore_offsite(as_of=before, overwrite=True)
+        assert (await tree_of(volume), (await volume.restore_offsite()).notes) == (expected, [])
