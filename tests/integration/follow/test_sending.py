@@ -323,8 +323,9 @@ def test_keep_requires_a_unit_in_text_but_not_as_a_number(tmp_path):
 
 
 @virtual_time
-async def test_restore_tolerates_the_uploads_of_the_round_that_it_cancels(key_file):
-    site = Site(key_file=key_file, rate=10 * KIB)
+@pytest.mark.parametrize("keep", [0, "7d"])
+async def test_restore_tolerates_the_uploads_of_the_round_that_it_cancels(key_file, keep):
+    site = Site(key_file=key_file, keep=keep, rate=10 * KIB)
     async with opened(site, delay=5) as volume:
         await send(volume, f=b"1")
         await volume.write_bytes("/small", b"2")
@@ -334,6 +335,8 @@ async def test_restore_tolerates_the_uploads_of_the_round_that_it_cancels(key_fi
 
         assert (await volume.restore_offsite("/f", to="/r")).is_whole
         assert (await volume.check_offsite()).is_whole
+        if keep:
+            assert await restored(site) == {"f": b"1", "small": b"2"}  # by another process
         await anyio.sleep(MINUTE)
 
     assert (await restored(site)).keys() == {"f", "small", "large", "r/f"}

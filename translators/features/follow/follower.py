@@ -408,6 +408,8 @@ class Follower(Following, Diagnosable):
             async with self._turn:  # a round would replace and delete objects meanwhile
                 with self._separate_store() as store:
                     return await Check(self._child, store, request, progress).run()
+        if self._settings.keep and not self._heals:  # without history, an upload could replace what is wanted
+            await self._sender.drain()
         self._background.cancel()  # the round may take days, or be about to delete what is wanted
         async with self._turn:
             try:

@@ -98,7 +98,7 @@ class Sender:
         self._confirmed = 0
         """The stamp at the start of the last scan. A removal that is older has been confirmed by that scan."""
         self._must_commit = self._is_committing = False
-        self._was_obstructed = False
+        self._was_obstructed = self._is_draining = False
         self._delete_error: OSError | None = None
         self._compared_bytes = 0
         self._busy: set[bytes] = set()
@@ -160,6 +160,7 @@ class Sender:
         `verify` ignores timestamps, and `retry` the pauses of skipped files. `relist` checks the target's listing.
         """
         self.done = self.sent_bytes = self._failures = 0
+        self._is_draining = False
         for _ in range(LOADS_MAX):
             try:
                 with self._reloading_after_failure():
@@ -167,6 +168,18 @@ class Sender:
             except Outdated:
                 continue
         raise OSError(errno.EBUSY, f"another process writes to {self._store.location}")
+
+    async def drain(self) -> None:
+        """Prepare the running round for its cancellation: start nothing more, and let it index its uploads.
+
+        This does not wait for a large file, nor long for a slow target.
+        """
+        self._is_draining, deadline = True, self._clock.monotonic() + 2 * CYCLE_SECONDS
+        while self._is_draining and self.is_loaded and self._clock.monotonic() < deadline:
+            in_flight = filter(None, map(self._catalog.todo, self._busy))
+            if not self.has_unsaved_rows and all(todo.lane == Lane.LARGE for todo in in_flight):
+                return
+            await self._clock.sleep(0.1)
 
     @contextmanager
     def _reloading_after_failure(self) -> Iterator[None]:
@@ -290,6 +303,8 @@ class Sender:
             await self._commit()  # before anything needs space
         await for_each(catalog.todos(Lane.REMOVED), self._follow_rename, self._target.concurrency)
         async for todo in paced(catalog.todos(Lane.REMOVED)):
+            if self._is_draining:
+                break
             row = catalog.row(todo.path)
             if row is not None:
                 if self.doubt or todo.stamp > self._confirmed or self._new_path(row) is not None:
@@ -332,7 +347,9 @@ class Sender:
     async def _follow_rename(self, todo: Todo) -> None:
         """Give the new path the version that the target has. The upload then finds it unchanged."""
         catalog, row = self._catalog, self._catalog.row(todo.path)
-        if row is None or (path := self._new_path(row)) is None or self._busy & {path, todo.path}:
+        if self._is_draining or row is None:
+            return
+        if (path := self._new_path(row)) is None or self._busy & {path, todo.path}:
             return
         if self._may_hide_a_row(path) or (catalog.row(path) and self.doubt):
             return
@@ -408,7 +425,9 @@ class Sender:
     # --- uploads ------------------------------------------------------------------------------------------------------
 
     async def _upload(self, lane: Lane, until: float = math.inf) -> None:
-        todos = takewhile(lambda _: self._clock.monotonic() < until, self._catalog.todos(lane))
+        todos = takewhile(
+            lambda _: self._clock.monotonic() < until and not self._is_draining, self._catalog.todos(lane)
+        )
         await for_each(todos, self._send, self._target.concurrency if lane is Lane.SMALL else LARGE_CONCURRENCY)
 
     async def _send(self, listed: Todo) -> None:
