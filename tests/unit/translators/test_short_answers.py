@@ -62,6 +62,14 @@ class EndsEarly(Translator):
         return Data((await self.child.readv(call, fd, min(size, MOST), offset, flags)).data, end=True)
 
 
+class CutOff(Translator):
+    """Returns no data beyond the first part of a file."""
+
+    async def readv(self, call, fd, size, offset, flags=0):
+        data = (await self.child.readv(call, fd, size, offset, flags)).data
+        return Data(data[: max(0, MOST - offset)], end=True)
+
+
 def pool(source: type[Translator], target: type[Translator]) -> Unify:
     disks = [source("a", [Memory("disk-a")]), target("b", [Memory("disk-b")])]
     return Unify("pool", disks, namespace=Memory("names"), scheduler="rr")
@@ -72,7 +80,7 @@ def held(top: Translator) -> list[bytes | None]:
     return [getattr(child.child.store.image().get("/f"), "content", None) for child in top.children]
 
 
-@pytest.mark.parametrize(("source", "target"), [(Short, Plain), (Plain, Short)])
+@pytest.mark.parametrize(("source", "target"), [(EndsEarly, Plain), (Short, Plain), (Plain, Short)])
 async def test_a_drain_moves_all_bytes(source, target) -> None:
     top = pool(source, target)
     async with volgraph.open(top) as vol:
@@ -83,7 +91,7 @@ async def test_a_drain_moves_all_bytes(source, target) -> None:
         assert held(top) == [None, TEXT]
 
 
-@pytest.mark.parametrize(("source", "target"), [(Plain, Filling), (Plain, Stuck), (EndsEarly, Plain)])
+@pytest.mark.parametrize(("source", "target"), [(Plain, Filling), (Plain, Stuck), (CutOff, Plain)])
 async def test_a_file_stays_if_not_all_of_it_arrives(source, target) -> None:
     top = pool(source, target)
     async with volgraph.open(top) as vol:
