@@ -327,7 +327,7 @@ async def _scan(volume: VolumeFiles, path: StrPath, user: int | None) -> _Scan:
             home = await volume._find(f"{trash}/{uid}", False)
             for each in [each async for each in volume.scandir(f"{trash}/{uid}")] if home.is_dir else ():
                 if (start := batch_time(each.name)) is not None:
-                    # Root acts as whoever can have written to the batch.
+                    # Root acts as the user who can have written to the batch.
                     writer = home if home.uid else each.iatt
                     actor = own.uid or writer.uid
                     if actor not in calls:
