@@ -25,7 +25,13 @@ from volgraph.testing.model.subject import StackedDirectory
 pytestmark = pytest.mark.anyio
 
 PAIRS, TRIPLES = (["/".join(kinds) for kinds in itertools.product(KINDS, repeat=depth)] for depth in (2, 3))
-CI_TRIPLES = ["afr/unify/read-ahead", "afr/server/unify", "afr/cipher/unify", "afr/server/shard", "shard/distribute/afr"]
+CI_TRIPLES = [
+    "afr/unify/read-ahead",
+    "afr/server/unify",
+    "afr/cipher/unify",
+    "afr/server/shard",
+    "shard/distribute/afr",
+]
 
 MISPLACED_BELOW = {
     "afr": {"distribute", "shard", "trash", "follow"},
