@@ -69,10 +69,7 @@ class RestoreOutcome(StrEnum):
     UNVERIFIED = "unverified"
     """The file was restored, but the index has no checksum for this version."""
     PARTIAL = "partial"
-    """The object was restored without its owner or one of its extended attributes. It may be private then.
-
-    Or its version of the requested time has been thinned, and the last one before that is used.
-    """
+    """The object was restored without its owner or one of its extended attributes. It may be private then."""
     EXISTS = "exists"
     """The volume has a different object, or different permissions, at this path. It was left as it is."""
     FAILED = "failed"

@@ -103,7 +103,7 @@ class Retrieval:
                 continue
             if (row := history.row_before(gap)) and row.key:
                 self._catalog.set_row(gap.path, row)
-                self._note(RestoreOutcome.PARTIAL, b"/" + gap.path, f"{THINNED}; the last one before it is used")
+                self._note(RestoreOutcome.FAILED, b"/" + gap.path, f"{THINNED}; the last one before it is used")
             else:
                 self._note(RestoreOutcome.FAILED, b"/" + gap.path, f"{THINNED}; only later ones are stored")
 

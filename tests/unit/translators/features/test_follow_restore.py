@@ -148,8 +148,8 @@ async def test_state_with_pending_uploads_is_not_whole_and_names_the_last_comple
             assert (await volume.restore_offsite(as_of=incomplete.time, anyway=anyway)).took_over == anyway
 
 
-@pytest.mark.parametrize(("keep", "outcome", "log"), [("1d", "partial", {"/log": b"1"}), ("2h", "failed", {})])
-async def test_thinned_file_is_named_and_the_rest_of_its_state_is_restored(keep, outcome, log):
+@pytest.mark.parametrize(("keep", "log"), [("1d", {"/log": b"1"}), ("2h", {})])
+async def test_thinned_file_is_named_and_the_rest_of_its_state_is_restored(keep, log):
     site = Site(keep=keep)
     async with site.open() as volume:
         await anyio.sleep(3600 - await send(volume) % 3600)
@@ -163,7 +163,10 @@ async def test_thinned_file_is_named_and_the_rest_of_its_state_is_restored(keep,
 
     tree, report = await site.restored(as_of=time)
 
-    assert (contents_of(tree), notes_of(report)) == ({"/doc": b"precious", **log}, [(outcome, "/log")])
+    assert (contents_of(tree), notes_of(report)) == ({"/doc": b"precious", **log}, [("failed", "/log")])
+    assert not report.is_whole
+    async with site.open(new_disks()) as volume:
+        assert not (await volume.restore_offsite(as_of=time)).took_over
 
 
 # --- what the volume already has --------------------------------------------------------------------------------------
