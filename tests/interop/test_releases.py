@@ -367,6 +367,23 @@ def test_pending_heals_are_completed(release, layout, metadata, tmp_path, run):
     assert_clean(run, spec, layout.replicas)
 
 
+def test_third_release_heals_and_clears_missed_link_counts(releases, tmp_path, run):
+    def has_counters():
+        return any(any(os.getxattr(file, key)) for key in os.listxattr(file) if key.endswith(".volgraph-moved"))
+
+    spec, file = MIRROR.create(tmp_path, "xattr"), tmp_path / "a/t/f"
+    online = [("mkdir", "/t"), ("write_bytes", "/t/f", b"data"), ("link", "/t/f", "/t/old")]
+    CURRENT.play(session(spec, online), session(spec, [("link", "/t/f", "/t/new"), ("unlink", "/t/old")], "b"))
+    assert has_counters()
+
+    releases(THIRD).command("heal", spec)
+
+    assert not has_counters()
+    assert files_on_bricks(tmp_path, "b") == {"f": b"data", "new": b"data"}
+    assert (tmp_path / "b/t/f").samefile(tmp_path / "b/t/new")
+    assert_clean(run, spec, MIRROR.replicas)
+
+
 @pytest.fixture
 def unjournaled_removals(releases, tmp_path):
     """The spec of a mirror on which 0.1.0 has removed, replaced and renamed files while a replica was offline."""
