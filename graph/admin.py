@@ -198,6 +198,7 @@ class Replicating(Healable):
         """Look up a file on the active replicas besides `child`. Each result is under the xattr that would blame it.
 
         A replica that has missed a change of `entry` is left out, as a heal would not restore the file from it.
+        The result is empty while a replica is offline, since that may have a newer version.
         """
 
     async def prepare_discard(self, child: Translator, gfid: Gfid, entry: Loc, path: bytes) -> None:

@@ -24,11 +24,11 @@ def brick(name):
 
 
 class Site:
-    """A mirror of the brick `near` and a pool. All of the pool's files are on `disk`."""
+    """A mirror of a pool and the bricks `others`. All of the pool's files are on `disk`."""
 
-    def __init__(self, layout):
-        self.layout = layout
-        for name in ("near", "disk", "names", "outer-names"):
+    def __init__(self, layout, others=("near",)):
+        self.layout, self.others = layout, others
+        for name in (*others, "disk", "names", "outer-names"):
             os.mkdir(name)
         volgraph.to_spec(self.pool()).save("pool.vol")
 
@@ -44,7 +44,7 @@ class Site:
                 server = Server("s", [node], bind_address="127.0.0.1", listen_port=0, auth={node.name: "127.0.0.1"})
                 stack.enter_context(volgraph.open_sync(server))
                 node = Client("far", remote_host=f"127.0.0.1:{server.port}", remote_subvolume=node.name)
-            mirror = Afr("mirror", [node, brick("near")], self_heal_daemon=False)
+            mirror = Afr("mirror", [node, *map(brick, self.others)], self_heal_daemon=False)
             Path("mirror.vol").write_text(volgraph.to_spec(mirror).to_vol())
             yield "mirror.vol"
 
@@ -112,6 +112,27 @@ def test_heal_recovers_files_whose_entry_changes_the_other_replica_missed(site, 
     site.assert_heals_to(expected)
     if missed == "link":
         assert all(os.path.samefile(f"{disk}/g", f"{disk}/d/h") for disk in ("disk", "near"))
+
+
+@pytest.mark.parametrize("layout", ["local", "served"])
+@pytest.mark.parametrize("returns", [True, False])
+def test_recovery_waits_for_an_offline_replica_with_a_newer_version(layout, returns, tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    site = Site(layout, others=("near", "third"))
+    with site.open() as vol:
+        vol.write_text("/g", "old")
+    with near_offline(), site.open() as vol:
+        vol.write_text("/g", "newer")
+    site.lose_disk()
+    os.rename("third", "offline")
+    assert site.run("heal") == 1
+    assert "third is offline and may have a newer version" in caplog.text
+    if returns:
+        os.rename("offline", "third")
+    else:
+        assert site.run("heal", "--forget", "third") == 0
+        site.others = ("near",)
+    site.assert_heals_to({"g": "newer" if returns else "old"})
 
 
 def test_discard_without_the_mirror_is_refused_and_not_suggested(site, capsys):

@@ -102,7 +102,7 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         return Field.INCOMPLETE.key(self.afr.name)
 
     async def prepare(self, verify: bool) -> bool:
-        return await recover_lost_files(self.afr)
+        return await recover_lost_files(self.afr, self._listed())
 
     # --- SelfHealing -------------------------------------------------------------------------------------------------
 
@@ -151,6 +151,8 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         return self.afr.replicas.keys.owned(key)
 
     async def other_replicas(self, child: Translator, gfid: Gfid, entry: Loc) -> Mapping[str, Iatt]:
+        if self._listed() - self.afr.replicas.up:
+            return {}
         found = await copies_elsewhere(self.afr, child, gfid, entry)
         return {self.afr.replicas.keys.pending[other]: iatt for other, iatt in found.items()}
 

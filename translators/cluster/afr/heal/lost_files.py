@@ -5,7 +5,8 @@ mirror deals with them through `LOST_KEY`:
 
 - If the journal shows that the volume has removed or renamed an entry, it is dropped.
 - If another replica has the file under any name, the pool recreates it, empty and blamed, and the heal fills it. The
-  entries stay throughout. Without them, a rename that the other replica missed would look like a removal.
+  entries stay throughout. Without them, a rename that the other replica missed would look like a removal. All
+  replicas must be online: an offline one may have a newer version, and would not blame the refilled copy.
 - Any other entry stays until the operator discards it.
 """
 
@@ -22,7 +23,7 @@ from anyio.lowlevel import checkpoint
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, children_first, fan_out
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Checkable, Finding, find_all
-from volgraph.graph.status import SPEC, Remedy, refusal, remedies_of
+from volgraph.graph.status import SPEC, Remedy, one_line, refusal, remedies_of
 from volgraph.graph.xdata import LOST_KEY
 from volgraph.translators.common.cluster import fetch_remembered, may_have_served_pool
 from volgraph.translators.common.missed_changes import LACKED, PreImage, ours
@@ -50,7 +51,7 @@ class LostEntry:
 # --- finding lost files -----------------------------------------------------------------------------------------------
 
 
-async def _reports_loss(afr: ReplicaSet, child: Translator, loc: Loc) -> bool:
+async def reports_loss(afr: ReplicaSet, child: Translator, loc: Loc) -> bool:
     """Only a pool that understands `LOST_KEY` confirms a loss. Any other node would unlink unconditionally."""
     try:
         return LOST_KEY in (await child.getxattr(afr.replicas.own_call(), loc, LOST_KEY)).values
@@ -61,7 +62,7 @@ async def _reports_loss(afr: ReplicaSet, child: Translator, loc: Loc) -> bool:
 async def _lost_files(afr: ReplicaSet, child: Translator) -> dict[Gfid, list[LostEntry]]:
     """Return the lost files of a replica, each with all its entries."""
     call, found = afr.replicas.own_call(), dict[Gfid, list[LostEntry]]()
-    directories = [(ROOT_GFID, b"/")] if await _reports_loss(afr, child, ROOT_LOC) else []
+    directories = [(ROOT_GFID, b"/")] if await reports_loss(afr, child, ROOT_LOC) else []
     while directories:
         await checkpoint()
         directory, above = directories.pop()
@@ -85,7 +86,7 @@ async def _lost_gfid(afr: ReplicaSet, child: Translator, loc: Loc) -> Gfid | Non
         gfid = (await child.lookup(Call(), loc)).iatt.gfid  # an application's lookup is served by the pool's namespace
     except OSError:
         return None
-    return gfid if await _reports_loss(afr, child, Loc(gfid)) else None
+    return gfid if await reports_loss(afr, child, Loc(gfid)) else None
 
 
 async def _complete_copies(afr: ReplicaSet, child: Translator, loc: Loc) -> dict[int, Copy]:
@@ -93,17 +94,30 @@ async def _complete_copies(afr: ReplicaSet, child: Translator, loc: Loc) -> dict
     outcomes = await look(afr, afr.replicas.own_call(), loc)
     outcomes.pop(afr.replicas.index[child], None)
     for each in outcomes.values():
-        if each.error is not None and each.errno not in ABSENT and not await _reports_loss(afr, each.child, loc):
+        if each.error is not None and each.errno not in ABSENT and not await reports_loss(afr, each.child, loc):
             raise each.error
     copies = copies_of(afr.replicas.keys, outcomes)
     arbiters = file_arbiters(copies)
     return {other: copy for other, copy in copies.items() if other not in arbiters and not any(copy.record.incomplete)}
 
 
+def _require_online(afr: ReplicaSet, offline: set[int], at_stake: str) -> None:
+    if offline:
+        name = afr.replicas.name_of(min(offline))
+        raise refusal(
+            errno.ENOTCONN,
+            f"replica {name} is offline and may have {at_stake}",
+            Remedy(f"bring {name} back; then", ("volgraph", "heal", SPEC)),
+            Remedy(f"only if {name} is lost for good", ("volgraph", "heal", "--forget", name, SPEC)),
+        )
+
+
 async def copies_elsewhere(afr: ReplicaSet, child: Translator, gfid: Gfid, entry: Loc) -> dict[int, Iatt]:
     """See `Replicating.other_replicas`."""
     call, others = afr.replicas.own_call(), [each for each in afr.replicas.children_up() if each is not child]
     outcomes = await fan_out(others, Translator.lookup, call, entry)
+    if any(each.errno == errno.ENOTCONN for each in outcomes):
+        return {}
     found = {afr.replicas.index[each.child]: each.reply.iatt for each in outcomes if each.ok}
     missed = await pre_images_at(afr, call, entry.parent, entry.name)
     return {other: iatt for other, iatt in found.items() if iatt.gfid == gfid and missed.get(other, LACKED) == LACKED}
@@ -112,28 +126,33 @@ async def copies_elsewhere(afr: ReplicaSet, child: Translator, gfid: Gfid, entry
 # --- recovery ---------------------------------------------------------------------------------------------------------
 
 
-async def recover_lost_files(afr: ReplicaSet) -> bool:
+async def recover_lost_files(afr: ReplicaSet, members: set[int]) -> bool:
     """Recreate the lost files that another replica has, and drop obsolete entries. Return whether there were any."""
     changed = False
     for child in afr.replicas.children_up():
         if may_have_served_pool(child) or find_all(children_first(child), Checkable):
             for gfid, entries in (await _lost_files(afr, child)).items():
                 try:
-                    changed |= await afr.tasks.start(_recover(afr, child, gfid, entries))
+                    changed |= await afr.tasks.start(_recover(afr, members, child, gfid, entries))
                 except OSError as error:  # the pool's own check reports the file as lost
-                    log.warning("cannot restore %s on %s: %s", os.fsdecode(entries[0].path), child.name, error)
+                    reason = one_line(str(error.strerror), remedies_of(error))
+                    log.warning("cannot restore %s on %s: %s", os.fsdecode(entries[0].path), child.name, reason)
     return changed
 
 
-async def _recover(afr: ReplicaSet, child: Translator, gfid: Gfid, entries: Sequence[LostEntry]) -> bool:
+async def _recover(
+    afr: ReplicaSet, members: set[int], child: Translator, gfid: Gfid, entries: Sequence[LostEntry]
+) -> bool:
     """Recover one file, and return whether anything has changed. This must not be cancelled."""
     call, sink, directory = afr.replicas.own_call(), afr.replicas.index[child], entries[0].loc.parent
     with afr.transactions.released((directory,)):
         async with held(afr, [sink], call, EntryLock(Loc(directory), None), afr.name, wait=True):
-            if not await _reports_loss(afr, child, Loc(gfid)):  # another healer was faster
+            if not await reports_loss(afr, child, Loc(gfid)):  # another healer was faster
                 return False
+            offline = members - afr.replicas.up
             holders, current = await _complete_copies(afr, child, Loc(gfid)), list[LostEntry]()
             if holders:
+                _require_online(afr, offline, "a newer version")
                 await _warn_of_rollback(afr, child, gfid, entries[0].path, holders)
             for entry in entries:
                 missed = await pre_images_at(afr, call, entry.loc.parent, entry.loc.name)
@@ -205,14 +224,7 @@ async def prepare_discard(afr: ReplicaSet, members: set[int], child: Translator,
     replicas, call = afr.replicas, afr.replicas.own_call()
     holders = await _complete_copies(afr, child, Loc(gfid))
     predecessors = await _complete_copies(afr, child, entry.loc)
-    if offline := members - replicas.up - {replicas.index[child]}:
-        name = replicas.name_of(min(offline))
-        raise refusal(
-            errno.ENOTCONN,
-            f"replica {name} is offline and may have the file",
-            Remedy(f"bring {name} back; then", ("volgraph", "heal", SPEC)),
-            Remedy(f"only if {name} is lost for good", ("volgraph", "heal", "--forget", name, SPEC)),
-        )
+    _require_online(afr, members - replicas.up - {replicas.index[child]}, "the file")
     if holders:
         restore = Remedy("to restore it", ("volgraph", "heal", SPEC))
         raise refusal(errno.EBUSY, f"replica {replicas.name_of(min(holders))} has the file", restore)

@@ -30,6 +30,7 @@ from volgraph.translators.storage.changelog import AFR_PREFIX
 from .. import superblock
 from ..changelog import CONTENTS, Changelog, Kind, Update, clear
 from ..heal.compare import compare_bytes
+from ..heal.lost_files import reports_loss
 from ..journal import blame_contents, forget
 from ..listing import GLUSTERFS_OWN
 from ..locks.held import held
@@ -642,7 +643,13 @@ async def _drop_blame(afr: ReplicaSet, replica: int, gfid: Gfid) -> None:
     """Clear all blame of the replica on one object. The brick then also drops the matching journal entries."""
     keys, call = afr.replicas.keys, afr.replicas.own_call()
     for node in afr.replicas.children_up():
-        if (found := await find_on(node, call.with_xdata(keys.asked | keys.move_request), Loc(gfid))) is not None:
+        try:
+            found = await find_on(node, call.with_xdata(keys.asked | keys.move_request), Loc(gfid))
+        except OSError as error:
+            if error.errno == errno.EIO and await reports_loss(afr, node, Loc(gfid)):
+                continue  # a pool has lost the counters with the file
+            raise
+        if found is not None:
             record, moves = Changelog.read(keys, found.xdata), Changelog.of_moves(keys, found.xdata)
             if update := clear(
                 {keys.pending[replica]: record.pending[replica], keys.moved[replica]: moves.pending[replica]}
