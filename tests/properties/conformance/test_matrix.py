@@ -27,6 +27,7 @@ pytestmark = pytest.mark.anyio
 PAIRS, TRIPLES = (["/".join(kinds) for kinds in itertools.product(KINDS, repeat=depth)] for depth in (2, 3))
 CI_TRIPLES = [
     "afr/unify/read-ahead",
+    "trash/distribute/afr",
     "afr/server/unify",
     "afr/cipher/unify",
     "afr/server/shard",

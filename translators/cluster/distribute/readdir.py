@@ -132,7 +132,7 @@ class Listing:
         for entry in entries:
             if entry.kind == DIRECTORY and entry.iatt is not None and entry.name not in (b".", b".."):
                 copies = [each.iatt for each in duplicates.get(entry.name, ()) if each.iatt is not None]
-                if len(set(map(permissions, copies))) == 1:
+                if len(copies) == len(self.on) and len(set(map(permissions, copies))) == 1:
                     entry.iatt = joined(entry.iatt, copies)
                 else:
                     unknown.append(entry)
