@@ -122,6 +122,7 @@ ALLOWED = (
     Allowed(
         ("rename",), (errno.ENOTEMPTY,), (errno.EISDIR, errno.ENOTDIR), "a file onto a full directory: both are wrong"
     ),
+    Allowed(("rename",), (errno.ENOTEMPTY,), (errno.ENOTDIR,), "`file/` onto its own parent: both are wrong"),
     Allowed(("rename",), (errno.EINVAL,), (errno.ENOTDIR,), "a directory onto a file inside it: both are wrong"),
 )
 
