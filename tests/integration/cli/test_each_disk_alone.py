@@ -321,7 +321,7 @@ def test_a_decision_that_finds_no_room_names_the_disk_and_is_typed_again(spec, a
     resolve = ["heal", "--resolve", "source=a", f"{spec}:/file"]
 
     with monkeypatch.context() as patch:
-        patch.setattr(conflict_copies, "_copy", full)
+        patch.setattr(conflict_copies, "copy_sparse", full)
         assert main(resolve) == 1
 
     output = capsys.readouterr().out
