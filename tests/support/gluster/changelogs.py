@@ -45,10 +45,7 @@ def left_on(bricks: Sequence[Path], top: str) -> list[Left]:
     """What is below the same folder of each brick."""
     tops = [brick / top for brick in bricks]
     objects = [paths(each) for each in tops]
-    names = [
-        {os.getxattr(path, GFID, follow_symlinks=False): str(path.relative_to(each)) for path in found}
-        for each, found in zip(tops, objects, strict=True)
-    ]
+    names = [_names_by_gfid(each, found) for each, found in zip(tops, objects, strict=True)]
     everywhere = {gfid: name for known in names for gfid, name in known.items()}  # an index may name what is gone
     return [
         _left(brick, brick / top, found, {**everywhere, **known})
@@ -56,7 +53,14 @@ def left_on(bricks: Sequence[Path], top: str) -> list[Left]:
     ]
 
 
-def _left(brick: Path, top: Path, objects: Sequence[Path], names: dict[bytes, str]) -> Left:
+def _names_by_gfid(top: Path, objects: Sequence[Path]) -> dict[bytes, list[str]]:
+    names: dict[bytes, list[str]] = {}
+    for path in objects:
+        names.setdefault(os.getxattr(path, GFID, follow_symlinks=False), []).append(str(path.relative_to(top)))
+    return names
+
+
+def _left(brick: Path, top: Path, objects: Sequence[Path], names: dict[bytes, list[str]]) -> Left:
     indices = brick / ".glusterfs/indices"
 
     def named(index: str) -> dict[str, Path]:
@@ -64,8 +68,7 @@ def _left(brick: Path, top: Path, objects: Sequence[Path], names: dict[bytes, st
         found = {}
         for path in indices.joinpath(index).iterdir() if indices.joinpath(index).is_dir() else ():
             if not path.name.startswith(index):
-                name = names.get(bytes.fromhex(path.name.replace("-", "")))
-                if name is not None:
+                for name in names.get(bytes.fromhex(path.name.replace("-", "")), ()):
                     found[name] = path
         return found
 

@@ -146,6 +146,11 @@ UNSYNCED = Difference(
     "GlusterFS assumes that it kept the data.",
     blamed_for_the_sync,
 )
+MISSED_LINK = Difference(
+    "a missed link is counted on the file",
+    "On its own bricks, volgraph records which replica has a stale link count, so that readers avoid it.",
+    lambda theirs, ours: ours == Found(theirs.kind, {**theirs.marks, "1 moved": (0, 0, 1)}),
+)
 
 DIFFERENCES = (
     RENAMED_ONCE,
@@ -157,6 +162,7 @@ DIFFERENCES = (
     HEALED_BY_LOOKUP,
     COMES_BACK,
     UNSYNCED,
+    MISSED_LINK,
 )
 OTHER_ANSWERS = (COMES_BACK,)
 """Those that a caller sees."""
@@ -165,6 +171,9 @@ ALL = "*"
 """Every object that is not named."""
 
 RENAMES = {"rename": RENAMED_ONCE, "rename-over": RENAMED_ONCE}
+LINKS = dict.fromkeys(("link/f", "link/g", "link-elsewhere/f", "link-elsewhere/d/g", "unlink-one-of-two/g"), MISSED_LINK)
+MISSING_LINKS = ("second_copy_away", "one_refuses", "brick_killed_in_the_midst")
+"""The histories in which a link succeeds without the second replica."""
 REFUSED = {
     **RENAMES,
     "one-open-file/f": TOLD_ONCE,
@@ -200,7 +209,8 @@ WITH_SHORTCUT: Mapping[str, Mapping[str, Difference]] = {
 
 def differences_of(history: History, optimistic: bool) -> Mapping[str, Difference]:
     """By path."""
-    return (WITH_SHORTCUT if optimistic else WITHOUT_SHORTCUT).get(history.name, {})
+    known = (WITH_SHORTCUT if optimistic else WITHOUT_SHORTCUT).get(history.name, {})
+    return {**known, **LINKS} if history.troubled and history.name in MISSING_LINKS else known
 
 
 # --- the page --------------------------------------------------------------------------------------------------------
