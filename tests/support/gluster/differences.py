@@ -171,7 +171,9 @@ ALL = "*"
 """Every object that is not named."""
 
 RENAMES = {"rename": RENAMED_ONCE, "rename-over": RENAMED_ONCE}
-LINKS = dict.fromkeys(("link/f", "link/g", "link-elsewhere/f", "link-elsewhere/d/g", "unlink-one-of-two/g"), MISSED_LINK)
+LINKS = dict.fromkeys(
+    ("link/f", "link/g", "link-elsewhere/f", "link-elsewhere/d/g", "unlink-one-of-two/g"), MISSED_LINK
+)
 MISSING_LINKS = ("second_copy_away", "one_refuses", "brick_killed_in_the_midst")
 """The histories in which a link succeeds without the second replica."""
 REFUSED = {
