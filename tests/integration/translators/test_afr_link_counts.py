@@ -1,5 +1,6 @@
 """A mirror reports current link counts while a replica has missed links or removals."""
 
+import errno
 import os
 from contextlib import contextmanager
 from itertools import product
@@ -107,3 +108,18 @@ async def test_link_count_is_current_if_an_online_pool_missed_the_link():
         await vol.mkdir("/d/new")
         await vol.link("/file", "/d/new/link")
         assert (await vol.stat("/file")).st_nlink == 2
+
+
+@pytest.mark.anyio
+async def test_open_file_has_no_link_after_one_replica_refused_its_removal():
+    class Refusing(volgraph.Translator):
+        async def unlink(self, call, loc, xflags=0):
+            raise OSError(errno.ENOTCONN, "a disk of this replica is offline")
+
+    replicas = [Memory("a"), Refusing("b", [Memory("disk")])]
+    mirror = Afr("mirror", replicas, read_subvolume="b", self_heal_daemon=False)
+    async with volgraph.open(mirror) as vol, vol.open("/f", "w+b") as file:
+        await vol.unlink("/f")
+        assert (await file.stat()).st_nlink == 0
+        await file.write(b"text")
+        assert (await file.stat()).st_nlink == 0

@@ -189,7 +189,10 @@ async def stale_links(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy]) -
     if len({copy.iatt.nlink for copy in copies.values() if not copy.iatt.is_dir}) < 2:
         return NO_REPLICAS
     witnesses = moved_copies(afr.replicas.keys, await lookup_move_counters(afr, afr.replicas.own_call(), gfid))
-    return frozenset(copies) - unblamed(witnesses, [Kind.ENTRY])
+    stale = frozenset(copies) - unblamed(witnesses, [Kind.ENTRY])
+    if not all(copy.iatt.nlink for copy in copies.values()):  # an open file without a name gets no counter
+        stale |= afr.replicas.inodes[gfid].missed_removal
+    return stale
 
 
 async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool = False) -> frozenset[int]:

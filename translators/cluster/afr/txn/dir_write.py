@@ -213,8 +213,8 @@ class NameChange(Change[R]):
             )
             harmless = (*ABSENT, errno.ENOSPC, errno.EDQUOT)
             transaction.drop({child: each for child, each in marked.items() if each.errno not in harmless})
-            afr.replicas.inodes[file.gfid].stale_links |= self.blame
             afr.replicas.expire(file.gfid)
+        afr.replicas.inodes[file.gfid].stale_links |= self.blame
 
     def _undo_if_declined(self, outcomes: Outcomes) -> Phases[None]:
         """Undo a creation on all replicas if any of them declined a shortcut.
