@@ -360,9 +360,15 @@ async def _rename(children: Children, call: Call, old: Loc, new: Loc) -> Renamed
             raise fail(errno.ENOTDIR, os.fsdecode(new.name))
         if found.place is not None and existing.place is None:
             raise fail(errno.EISDIR, os.fsdecode(new.name))
-    if found.place is None:
+    if found.place is not None:
+        return await _rename_file(children, call, old, new, found.place, found.gfid, existing)
+    try:
         return await _rename_directory(children, call, old, new, found, existing)
-    return await _rename_file(children, call, old, new, found.place, found.gfid, existing)
+    except OSError:
+        if existing is not None:
+            with suppress(OSError):  # recreates the copies that were removed, which needs the name's lock to be free
+                await lookup_directory(children, children.own_call(), _place(new))
+        raise
 
 
 async def _find_both(
@@ -560,10 +566,9 @@ async def _links_in_replaced(
 
 
 async def _recreate_directory(children: Children, after: Translator, new: Loc, replaced: Found) -> None:
-    """Recreate the empty directory that the failed rename was to replace."""
+    """Recreate the empty directory that the failed rename was to replace, on its hashed child."""
     iatt, place = replaced.iatt, _place(new)
     with suppress(FileExistsError):
         making = children.own_call({"gfid-req": iatt.gfid, MDS_KEY: NO_CHANGE_MISSED})
         await after.mkdir(making, place, iatt.mode & 0o7777, 0)
         await after.setattr(children.own_call(), Loc(iatt.gfid), NewAttributes(iatt.mode & 0o7777, iatt.uid, iatt.gid))
-    await lookup_directory(children, children.own_call(), place)

@@ -9,6 +9,7 @@ from random import Random
 import anyio
 import pytest
 
+import volgraph
 from tests.support.cluster.distribute_bench import Bench, breaches, distributed
 from tests.support.cluster.unify_bench import Gate, error_of
 from tests.support.exact_pages import ExactPages
@@ -406,3 +407,13 @@ async def test_no_unlock_is_left_to_send_when_a_change_is_answered() -> None:
             bench.plan.seen.clear()
             await anyio.wait_all_tasks_blocked()
             assert bench.plan.seen == []
+
+
+async def test_failed_rename_over_directory_leaves_it_on_every_child():
+    disks = [Memory("a"), Memory("b")]
+    async with volgraph.open(Distribute("spread", disks)) as vol:
+        await vol.makedirs("/d/inner")
+        with pytest.raises(OSError, match="Invalid argument"):
+            await vol.rename("/d", "/d/inner")
+
+        assert all("/d/inner" in disk.store.image() for disk in disks)
