@@ -3,8 +3,10 @@
 import shutil
 import socket
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from random import Random
 
 import volgraph
+from volgraph.graph import Seams
 from volgraph.translators import (
     Afr,
     Cipher,
@@ -33,6 +35,7 @@ class Stack:
 
     def __init__(self, order, root):
         self.kinds, self.root = order.split("/"), root
+        self._random = Random(f"seams {order}")
         self.disks = []
         """The names of the bricks, without off-site targets."""
         self.volumes = []
@@ -45,7 +48,7 @@ class Stack:
         async with AsyncExitStack() as self._exits:
             self.disks, self.volumes = [], []
             top = await self._node("")
-            self.volumes.append(await self._exits.enter_async_context(volgraph.open(top)))
+            self.volumes.append(await self._exits.enter_async_context(volgraph.open(top, seams=self._seams())))
             yield self.volumes[-1]
 
     def replica(self, index):
@@ -64,6 +67,10 @@ class Stack:
     def erase(self, disks):
         for name in disks:
             shutil.rmtree(self.root / name)
+
+    def _seams(self):
+        """Seed the gfids, which decide where a file is stored and which replica is read."""
+        return Seams(random=Random(self._random.getrandbits(64)))
 
     async def _node(self, position):
         if len(position) == len(self.kinds):
@@ -99,7 +106,7 @@ class Stack:
         """Serve a volume, even one that is down, and return a client for it."""
         server = Server(name, [child], bind_address="127.0.0.1", listen_port=0, auth={child.name: ["127.0.0.1"]})
         try:
-            graph = await self._exits.enter_async_context(volgraph.Graph(server))
+            graph = await self._exits.enter_async_context(volgraph.Graph(server, self._seams()))
         except FileNotFoundError:  # a server does not start without its only disk
             refusing = self._exits.enter_context(socket.socket())
             refusing.bind(("127.0.0.1", 0))
