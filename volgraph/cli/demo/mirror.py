@@ -134,7 +134,8 @@ class Server:
     async def spawn(self) -> None:
         settings = [f"--set={name}={value}" for name, value in {**self.params, "port": self.port}.items()]
         command = [sys.executable, "-m", "volgraph", "serve", str(self.spec), *settings]
-        with self.log.open("ab") if self.log else nullcontext() as log:
+        # A cancelled start would leave a process that `stop` does not know, and so does not wait for.
+        with anyio.CancelScope(shield=True), self.log.open("ab") if self.log else nullcontext() as log:
             self.process = await anyio.open_process(command, stderr=log, stdin=subprocess.DEVNULL)
 
     async def wait_until_serving(self) -> None:

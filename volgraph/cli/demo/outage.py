@@ -130,9 +130,10 @@ async def _running(directory: Path, command: str, quiet: bool = False) -> AsyncI
     say(f"   $ volgraph {command}")
     words = [word.replace("$PWD", str(directory)) for word in shlex.split(command)]
     with tempfile.TemporaryFile(dir=directory) as log:
-        async with await anyio.open_process(
-            [sys.executable, "-m", "volgraph", *words], cwd=directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log
-        ) as process:
+        argv = [sys.executable, "-m", "volgraph", *words]
+        with anyio.CancelScope(shield=True):  # a cancelled start would not wait for the process
+            process = await anyio.open_process(argv, cwd=directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        async with process:
             yield process
         log.seek(0)
         output = os.fsdecode(log.read())
