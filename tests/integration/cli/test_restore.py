@@ -32,7 +32,7 @@ end-volume
 
 
 @pytest.fixture
-def folder(tmp_path, monkeypatch, run):
+def workdir(tmp_path, monkeypatch, run):
     """The current directory, with `v.vol`, whose two files are on the target."""
     monkeypatch.chdir(tmp_path)
     for name in ("a", "b", "far", "docs"):
@@ -44,8 +44,8 @@ def folder(tmp_path, monkeypatch, run):
     return tmp_path
 
 
-def write_spec(folder, delay):
-    (folder / "v.vol").write_text(mirror_volfile("a", "b") + FOLLOW.replace("${delay}", delay))
+def write_spec(workdir, delay):
+    (workdir / "v.vol").write_text(mirror_volfile("a", "b") + FOLLOW.replace("${delay}", delay))
 
 
 def lag(run):
@@ -58,9 +58,9 @@ def lose_both_disks():
         os.mkdir(name)
 
 
-def test_the_target_is_taken_over_only_by_a_complete_restore_or_on_request(folder, run):
+def test_the_target_is_taken_over_only_by_a_complete_restore_or_on_request(workdir, run):
     lose_both_disks()
-    (folder / "far/docs/two").unlink()
+    (workdir / "far/docs/two").unlink()
     status, output = run("heal", "v.vol")
     assert (status, "run: volgraph restore v.vol" in output) == (1, True)
 
@@ -72,7 +72,7 @@ def test_the_target_is_taken_over_only_by_a_complete_restore_or_on_request(folde
 
     assert run("restore", "--anyway", "v.vol")[0] == 1
     assert run("heal", "v.vol")[0] == 0
-    assert (folder / "b/docs/one").read_text() == "one"
+    assert (workdir / "b/docs/one").read_text() == "one"
 
 
 @pytest.mark.parametrize(
@@ -94,52 +94,52 @@ def test_the_target_is_taken_over_only_by_a_complete_restore_or_on_request(folde
         (("--top", "mirror", "v.vol"), 1),
     ],
 )
-def test_a_bad_request_is_refused(folder, run, words, status):
+def test_a_bad_request_is_refused(workdir, run, words, status):
     assert run("restore", *words)[0] == status
 
 
-def test_a_missing_target_directory_leaves_the_volume_usable_and_is_reported(folder, run):
+def test_a_missing_target_directory_leaves_the_volume_usable_and_is_reported(workdir, run):
     assert lag(run)["in_sync"]
-    (folder / "far").rename(folder / "unplugged")
+    (workdir / "far").rename(workdir / "unplugged")
 
     assert run("cat", "v.vol:/docs/one") == (0, "one")
     assert run("heal", "v.vol")[0] == 1
     assert not lag(run)["in_sync"]
 
 
-def test_the_mount_point_of_an_unmounted_target_is_filled_only_on_request(folder, run):
-    (folder / "far").rename(folder / "unplugged")
-    (folder / "far").mkdir()
+def test_the_mount_point_of_an_unmounted_target_is_filled_only_on_request(workdir, run):
+    (workdir / "far").rename(workdir / "unplugged")
+    (workdir / "far").mkdir()
 
     assert run("heal", "v.vol")[0] == 1
-    assert not (folder / "far/docs").exists()
+    assert not (workdir / "far/docs").exists()
     assert "run: volgraph heal --accept offsite v.vol" in run("status", "v.vol")[1]
 
     assert run("heal", "--accept", "offsite", "v.vol")[0] == 0
-    assert (folder / "far/docs/one").read_text() == "one"
+    assert (workdir / "far/docs/one").read_text() == "one"
     assert lag(run)["in_sync"]
 
 
-def test_a_keeper_resumes_when_the_target_is_back_and_restores_for_other_processes(folder, run):
-    write_spec(folder, delay="0")
-    (folder / "far").rename(folder / "unplugged")
-    log = folder / "log"
+def test_a_keeper_resumes_when_the_target_is_back_and_restores_for_other_processes(workdir, run):
+    write_spec(workdir, delay="0")
+    (workdir / "far").rename(workdir / "unplugged")
+    log = workdir / "log"
     with log.open("w") as file, subprocess.Popen([*VOLGRAPH, "keep", "v.vol"], stdout=file, stderr=file) as keeper:
         try:
             wait_until(lambda: "offline" in log.read_text(), "the first round")
             assert run("rm", "v.vol:/docs/one")[0] == 0
             assert not lag(run)["in_sync"]
-            (folder / "unplugged").rename(folder / "far")
-            wait_until(lambda: not (folder / "far/docs/one").exists(), "the deletion", 400)
+            (workdir / "unplugged").rename(workdir / "far")
+            wait_until(lambda: not (workdir / "far/docs/one").exists(), "the deletion", 400)
             wait_until(lambda: lag(run)["in_sync"], "the end of the round")
             assert run("heal", "v.vol")[0] == 0
 
-            (folder / "a/docs/two").write_text("TWO")
-            (folder / "b/docs/two").write_text("TWO")
+            (workdir / "a/docs/two").write_text("TWO")
+            (workdir / "b/docs/two").write_text("TWO")
             status, output = run("restore", "--overwrite", "v.vol", "/docs")
             assert (status, output.split()[:2]) == (0, ["1", "restored"])
             assert "1 saved as conflict copies" in output
-            assert [each.read_text() for each in (folder / "b/docs").glob("two.conflict-local-*")] == ["TWO"]
+            assert [each.read_text() for each in (workdir / "b/docs").glob("two.conflict-local-*")] == ["TWO"]
             assert run("heal", "v.vol")[0] == 0
 
             with volgraph.open_sync("v.vol") as volume:
@@ -151,7 +151,7 @@ def test_a_keeper_resumes_when_the_target_is_back_and_restores_for_other_process
             keeper.terminate()
 
     assert keeper.returncode == 0
-    assert (folder / "b/docs/two").read_text() == "two"
+    assert (workdir / "b/docs/two").read_text() == "two"
 
 
 def hinted(output, word):
@@ -160,7 +160,7 @@ def hinted(output, word):
     return next(words for words in commands if word in words)
 
 
-def test_listed_time_selects_its_version_and_hints_keep_the_options(folder, run):
+def test_listed_time_selects_its_version_and_hints_keep_the_options(workdir, run):
     run("cp", "docs/two", "v.vol:/docs/one")
     run("heal", "v.vol")
     first = run("restore", "--list", "v.vol", "/docs/one")[1].splitlines()[1].split("  ")[0]
@@ -169,7 +169,7 @@ def test_listed_time_selects_its_version_and_hints_keep_the_options(folder, run)
     status, output = run("restore", "v.vol", "--as-of", first, "--to", "old", "/docs/one")
 
     assert (status, run(*hinted(output, "--overwrite"))[0]) == (1, 0)
-    assert [(folder / f"a/{name}/one").read_text() for name in ("old", "docs")] == ["one", "two"]
+    assert [(workdir / f"a/{name}/one").read_text() for name in ("old", "docs")] == ["one", "two"]
 
 
 def test_printed_time_is_unambiguous_when_the_clocks_go_back(monkeypatch):
@@ -183,9 +183,9 @@ def test_printed_time_is_unambiguous_when_the_clocks_go_back(monkeypatch):
         time.tzset()
 
 
-def test_check_finds_bit_rot_and_its_hint_repairs_it(folder, run):
+def test_check_finds_bit_rot_and_its_hint_repairs_it(workdir, run):
     assert run("restore", "--check", "v.vol")[0] == 0
-    rotten = folder / "far/docs/one"
+    rotten = workdir / "far/docs/one"
     mtime = rotten.stat().st_mtime_ns
     rotten.write_text("rot")
     os.utime(rotten, ns=(mtime, mtime))
@@ -197,41 +197,43 @@ def test_check_finds_bit_rot_and_its_hint_repairs_it(folder, run):
     assert run(*hinted(output, "heal"))[0] == run("restore", "--check", "v.vol")[0] == 0
 
 
-def make_conflict(folder, run):
+def make_conflict(workdir, run):
     """Change /docs/one on each replica while the other is offline."""
     for online, offline in ("ab", "ba"):
-        (folder / offline).rename(folder / "unplugged")
-        (folder / "new").write_text(online)
+        (workdir / offline).rename(workdir / "unplugged")
+        (workdir / "new").write_text(online)
         assert run("cp", "new", "v.vol:/docs/one")[0] == 0
-        (folder / "unplugged").rename(folder / offline)
+        (workdir / "unplugged").rename(workdir / offline)
 
 
-def test_overwrite_saves_both_versions_of_a_conflict(folder, run):
-    make_conflict(folder, run)
+def test_overwrite_saves_both_versions_of_a_conflict(workdir, run):
+    make_conflict(workdir, run)
 
     assert run("restore", "--overwrite", "v.vol")[0] == run("heal", "v.vol")[0] == 0
 
-    assert [each.read_text() for each in sorted((folder / "b/docs").glob("one*"))] == ["one", "a", "b"]
+    assert [each.read_text() for each in sorted((workdir / "b/docs").glob("one*"))] == ["one", "a", "b"]
 
 
-def test_conflict_behind_a_server_is_not_overwritten(folder, run):
-    make_conflict(folder, run)
+def test_conflict_behind_a_server_is_not_overwritten(workdir, run):
+    make_conflict(workdir, run)
     options = {"listen-port": 0, "transport.socket.bind-address": "127.0.0.1", "auth.addr.mirror.allow": "127.0.0.1"}
-    (folder / "s.vol").write_text(mirror_volfile("a", "b") + node("server", "protocol/server", options, "mirror"))
+    (workdir / "s.vol").write_text(mirror_volfile("a", "b") + node("server", "protocol/server", options, "mirror"))
     with subprocess.Popen([*VOLGRAPH, "serve", "s.vol"], stdout=subprocess.PIPE, text=True) as server:
         try:
             port = int(next(line for line in server.stdout if line.startswith("serving")).rpartition(":")[2])
             options = {"remote-host": "127.0.0.1", "remote-port": port, "remote-subvolume": "mirror"}
-            (folder / "c.vol").write_text(node("mirror", "protocol/client", options) + FOLLOW.replace("${delay}", "1h"))
+            (workdir / "c.vol").write_text(
+                node("mirror", "protocol/client", options) + FOLLOW.replace("${delay}", "1h")
+            )
             assert run("rm", "c.vol:/docs/two")[0] == 0
             assert run("restore", "--overwrite", "c.vol")[0] == 1
         finally:
             server.terminate()
 
-    assert [(folder / path).read_text() for path in ("a/docs/one", "b/docs/one", "b/docs/two")] == ["a", "b", "two"]
+    assert [(workdir / path).read_text() for path in ("a/docs/one", "b/docs/one", "b/docs/two")] == ["a", "b", "two"]
 
 
-def test_holes_are_restored_as_holes(folder, run):
+def test_holes_are_restored_as_holes(workdir, run):
     with volgraph.open_sync("v.vol") as volume, volume.open("/image", "wb") as file:
         for megabytes in range(8):
             file.seek(megabytes << 20)
@@ -241,14 +243,14 @@ def test_holes_are_restored_as_holes(folder, run):
 
     assert run("restore", "--to", "/old", "v.vol", "/image")[0] == 0
 
-    assert (folder / "a/old/image").read_bytes() == (folder / "a/image").read_bytes()
-    assert (folder / "a/old/image").stat().st_blocks * 512 < 1 << 20
+    assert (workdir / "a/old/image").read_bytes() == (workdir / "a/image").read_bytes()
+    assert (workdir / "a/old/image").stat().st_blocks * 512 < 1 << 20
 
 
-def write_pool_spec(folder, *disks):
+def write_pool_spec(workdir, *disks):
     bricks = "".join(node(name, "storage/posix", {"directory": name}) for name in (*disks, "names"))
     pool = node("pool", "cluster/unify", {"namespace": "names", "scheduler": "rr"}, *disks)
-    (folder / "v.vol").write_text(bricks + pool + FOLLOW.replace("${delay}", "1h").replace("mirror", "pool"))
+    (workdir / "v.vol").write_text(bricks + pool + FOLLOW.replace("${delay}", "1h").replace("mirror", "pool"))
 
 
 @pytest.fixture
