@@ -1,8 +1,9 @@
 """What translators need from their environment.
 
-futures    the awaitables that fops return
-tasks      the background tasks of a graph
-seams      the clock, randomness, the thread pool and the network, replaceable in simulations
-syscalls   the system calls of bricks
-mounts     queries of the mount table
+futures      the awaitables that fops return
+tasks        the background tasks of a graph
+concurrency  bounded concurrency, for jobs that handle many objects or blocks
+seams        the clock, randomness, the thread pool and the network, replaceable in simulations
+syscalls     the system calls of bricks
+mounts       queries of the mount table
 """

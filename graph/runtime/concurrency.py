@@ -1,0 +1,139 @@
+"""Bounded concurrency, which overlaps the round trips of many objects, or of the blocks of one file.
+
+`run_concurrently` serves a loop over items. `open_window` serves a producer that has to await its next item, such as a
+walk or a stream. Both have the same limits and the same handling of errors.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sized
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import TypeVar
+
+import anyio
+import anyio.abc
+
+from .tasks import checkpoint, has_event_loop
+
+T = TypeVar("T")
+Work = Callable[[], Awaitable[object]]
+
+CONCURRENCY = 16
+"""The default limit on the work in flight. It also bounds the open files, which a limit on bytes cannot."""
+BYTES_IN_FLIGHT = 8 << 20
+"""The default limit on the sum of the sizes. It fills a link of 1 Gbit/s with round trips of up to 60 ms."""
+
+
+class Window:
+    """The work in flight: at most `limit` pieces, whose sizes add up to at most `max_bytes`.
+
+    A piece that exceeds `max_bytes` runs alone. So work that opens a window of its own, for the blocks of a file,
+    stays within the outer limit if its size is that of the file. Only the task that opened the window may use it.
+    """
+
+    def __init__(self, group: anyio.abc.TaskGroup | None, limit: int, max_bytes: int, cancel_on_error: bool) -> None:
+        self.limit, self.max_bytes = limit, max_bytes
+        self.in_flight = self.bytes_in_flight = 0
+        self._group, self._cancel_on_error = group, cancel_on_error
+        self._starting: deque[tuple[Work, int]] = deque()
+        self._ended: anyio.Event | None = None
+        self._error: BaseException | None = None
+
+    async def start(self, work: Work, size: int = 0) -> None:
+        """Wait until `work` fits, and start it. Raise the first error of earlier work instead, if there is one."""
+        if self._group is None:
+            await work()
+            await checkpoint()  # local bricks may never suspend
+            return
+        await self.wait_for_space(size)
+        self.in_flight += 1
+        self.bytes_in_flight += size
+        self._starting.append((work, size))
+        self._group.start_soon(self._run_next)
+
+    async def wait_for_space(self, size: int = 0) -> None:
+        await self.wait_until(lambda: self.in_flight < self.limit and self.bytes_in_flight + size <= self.max_bytes)
+
+    async def wait_for_all(self) -> None:
+        await self.wait_until(lambda: False)
+
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
+        """Wait until `condition` holds or nothing is in flight. It is tested whenever a piece of work ends."""
+        while self._error is None and self.in_flight and not condition():
+            self._ended = anyio.Event()
+            await self._ended.wait()
+        if self._error is not None:
+            raise self._error
+
+    async def _run_next(self) -> None:
+        assert self._group is not None
+        work, size = self._starting.popleft()  # not an argument, because tasks may start in any order
+        cancelled = anyio.get_cancelled_exc_class()
+        try:
+            if self._error is None and not self._group.cancel_scope.cancel_called:
+                await work()
+        except (cancelled, GeneratorExit):
+            raise
+        except BaseException as error:  # includes KeyboardInterrupt, which would stop the loop if a task raised it
+            self._record(error)
+        finally:
+            self.in_flight -= 1
+            self.bytes_in_flight -= size
+            if self._ended is not None:
+                self._ended.set()
+
+    def _record(self, error: BaseException) -> None:
+        assert self._group is not None
+        if self._error is None:
+            self._error = error
+        for note in [*getattr(error, "__notes__", ())]:
+            if note not in getattr(self._error, "__notes__", ()):
+                self._error.add_note(note)
+        if self._cancel_on_error:
+            self._group.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def open_window(
+    limit: int = CONCURRENCY, *, max_bytes: int = BYTES_IN_FLIGHT, cancel_on_error: bool = False
+) -> AsyncIterator[Window]:
+    """Open a `Window`. Work starts in order, and none outlives the block. With a limit of 1 it runs in the caller.
+
+    After an error, of the work or of the block, nothing more starts. Running work finishes, unless `cancel_on_error` is
+    set. The first error is then raised directly, not in an exception group. It gets the notes of the others, which
+    describe what was left behind. Cancelling the block cancels the work.
+    """
+    if limit <= 1 or not has_event_loop():
+        yield Window(None, 1, max_bytes, cancel_on_error)
+        return
+    cancelled = anyio.get_cancelled_exc_class()
+    async with anyio.create_task_group() as group:
+        window = Window(group, limit, max_bytes, cancel_on_error)
+        try:
+            yield window
+        except (cancelled, GeneratorExit):
+            raise
+        except BaseException as error:
+            window._record(error)
+    if window._error is not None:
+        raise window._error
+
+
+async def run_concurrently(
+    work: Callable[[T], Awaitable[object]],
+    items: Iterable[T],
+    limit: int = CONCURRENCY,
+    *,
+    size: Callable[[T], int] = lambda item: 0,
+    max_bytes: int = BYTES_IN_FLIGHT,
+    cancel_on_error: bool = False,
+) -> None:
+    """Run `work` on each item in a window (see `open_window`). An item is taken only when the window is not full."""
+    if isinstance(items, Sized):
+        limit = min(limit, len(items))
+    async with open_window(limit, max_bytes=max_bytes, cancel_on_error=cancel_on_error) as window:
+        for item in items:
+            await window.start(partial(work, item), size(item))
+            await window.wait_for_space(1)
