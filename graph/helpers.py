@@ -13,14 +13,13 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Generic, TypeVar
 
-import anyio.lowlevel
-
 from .errors import fail
 from .features import LISTING_BYTES
 from .fops import FOPS, FopKind
 from .graph import children_first, copies_below
 from .replies import Entry, Written
 from .runtime.futures import ReadyReply, ReplyFuture
+from .runtime.tasks import checkpoint
 from .translator import ChangesWanted, ObjectsChanged, Translator
 from .types import NULL_GFID, ROOT_LOC, Buffer, Call, Fd, Gfid, Loc, NewAttributes
 from .xdata import CLOCKS_KEY, MISSED_KEY
@@ -67,6 +66,8 @@ async def entries_of(
 ) -> list[Entry]:
     """Return all entries of a directory. With `attributes`, include their iatts where the child provides them.
 
+    Other tasks run before each page, so a walk over synchronous bricks needs no checkpoint per directory.
+
     If the listing fails, the list passed as `into` holds the entries read so far.
     """
     fd = Fd(gfid, is_dir=True)
@@ -75,12 +76,12 @@ async def entries_of(
     offset = 0
     try:
         while True:
+            await checkpoint()
             reply = await (child.readdirp if attributes else child.readdir)(call, fd, LISTING_BYTES, offset)
             entries += reply.entries
             if reply.end or not reply.entries:
                 return entries
             offset = reply.entries[-1].offset
-            await anyio.lowlevel.checkpoint()  # a synchronous brick would otherwise starve other tasks
     finally:
         child.release(fd)
 

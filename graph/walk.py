@@ -10,8 +10,6 @@ import os
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
-import anyio.lowlevel
-
 from .graph import copies_below
 from .healing import HealReport, NamedPath
 from .helpers import entries_of
@@ -46,7 +44,6 @@ async def visit_tree(node: Translator, visit: Callable[[bytes, Iatt], bool], top
     for replica in copies_below(node):
         todo = [(top, b"/")]
         while todo:
-            await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
             directory, above = todo.pop()
             for name, iatt in (await entries_below(replica, directory)).items():
                 path = os.path.join(above, name)
