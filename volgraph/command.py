@@ -59,13 +59,11 @@ def _run(argv: Sequence[str] | None) -> int:
 def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
     """Build the parser. Import only the requested command's module, since importing all takes 0.2 s."""
     from .cli import COMMAND_ALIASES, COMMANDS
-    from .cli.parser import CommandParser, OneLineParser, ShowVersion, close_to
+    from .cli.parser import CommandParser, MainParser, ShowVersion, close_to
 
-    parser = OneLineParser(prog="volgraph", description=ABOUT, epilog=EPILOG)
+    parser = MainParser(prog="volgraph", description=ABOUT, epilog=EPILOG)
     parser.add_argument("--version", action=ShowVersion, nargs=0, help="show the version and exit")
-    commands = parser.add_subparsers(
-        title="commands", metavar="COMMAND", required=True, prog="volgraph", parser_class=CommandParser
-    )
+    commands = parser.add_subparsers(metavar="COMMAND", required=True, prog="volgraph", parser_class=CommandParser)
     name = COMMAND_ALIASES.get(argv[0], argv[0]) if argv else ""
     if name in COMMANDS:
         try:
@@ -74,12 +72,12 @@ def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
             parser.exit(1, f"{error.strerror}\n")
         import_module(f"{__package__}.cli.{COMMANDS[name].module}").register(commands)
     elif name and not name.startswith("-"):
-        parser.error(f"unknown command '{name}'{close_to(name, (*COMMANDS, *COMMAND_ALIASES))}")
+        parser.error(f"unknown command '{name}'{close_to(name, (*COMMANDS, *COMMAND_ALIASES, '--version'))}")
     else:
         if name:
             parser.require_option(name)
-        for name, command in COMMANDS.items():
-            commands.add_parser(name, help=command.help)
+        for name in COMMANDS:
+            commands.add_parser(name)
     return parser
 
 

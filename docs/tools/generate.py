@@ -13,7 +13,7 @@ from pathlib import Path
 import attrs
 
 from volgraph import translators
-from volgraph.cli import COMMAND_ALIASES, COMMANDS
+from volgraph.cli import COMMAND_ALIASES, COMMANDS, GROUPS
 from volgraph.cli import pages as translator_pages
 from volgraph.cli.completion import parsers
 from volgraph.cli.pages import GENERATED, cell
@@ -86,9 +86,15 @@ EXIT_CONDITIONS = {
     ),
     "heal": (
         "nothing is left to do",
-        "something is pending, in conflict, failed or offline, if `--accept` or `--forget` is refused, or if"
-        " `--until-healthy` times out",
+        "something is pending, in conflict, failed or offline, or if `--until-healthy` times out",
     ),
+    "scrub": ("nothing is left to do", "something is pending, in conflict, failed or offline"),
+    "resolve": ("nothing is left to do at the path", "the rule is invalid, or a conflict or another problem remains"),
+    "versions": ("the conflict copies were listed or removed", "they could not be"),
+    "lost": ("the lost files were listed or discarded", "a disk is offline, or an entry could not be removed"),
+    "accept": ("the disk is in use and nothing is left to do", "it was refused, or files are lost or not healed"),
+    "adopt": ("nothing is left to do", "the volume has no pool, a disk is offline, or a file needs your decision"),
+    "forget": ("the replica or disk is forgotten", "that was refused"),
     "reload": ("every process runs the edited spec", "one refused it and keeps its old spec, or none is running"),
     "restore": ("everything was restored", "something was not restored"),
     "drain": ("the disk is empty, or `--undo` succeeded", "files remain on it"),
@@ -140,6 +146,8 @@ def command_section(name: str, parser: argparse.ArgumentParser) -> Iterator[str]
     if shared:
         names = ", ".join(f"`{action.option_strings[0]}`" for action in shared)
         yield f"[Spec options](#spec-options): {names}.\n"
+    if parser.epilog:
+        yield prose(with_code_spans(parser.epilog))
     success, failure = EXIT_CONDITIONS[name]
     yield prose(f"**Exit status:** 0 if {success}{f'; 1 if {failure}' if failure else ''}.")
 
@@ -147,7 +155,9 @@ def command_section(name: str, parser: argparse.ArgumentParser) -> Iterator[str]
 def commands_page() -> Iterator[str]:
     commands = {name: parser for name, parser in parsers().items() if name in COMMANDS}
     yield COMMANDS_INTRODUCTION
-    yield table(("Command", "Summary"), [(f"[`{name}`](#{name})", each.help) for name, each in COMMANDS.items()])
+    for task, group in GROUPS.items():
+        rows = [(f"[`{name}`](#{name})", each.help) for name, each in group.items()]
+        yield table((task.capitalize(), "Summary"), rows)
     yield EXIT_STATUS
     yield "## Spec options\n"
     yield "The commands that read a spec share these options.\n"

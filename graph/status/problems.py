@@ -103,6 +103,16 @@ class Remedy:
     urgent: bool = False
     """True if it should precede the remedies of all other problems, as rescuing the files of a failing disk does."""
 
+    @classmethod
+    def run(cls, purpose: str, name: str, *words: str, path: str = "/") -> Remedy:
+        """Return the remedy that runs a volgraph command on the volume, or on a path in it.
+
+        Of `words`, the flags precede the spec and the others follow it: `volgraph accept --join SPEC b`.
+        """
+        flags = [word for word in words if word.startswith("--")]
+        operands = [word for word in words if word not in flags]
+        return cls(purpose, ("volgraph", name, *flags, SPEC if path == "/" else f"{SPEC}:{path}", *operands))
+
 
 @frozen
 class Problem:

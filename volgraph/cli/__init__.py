@@ -20,37 +20,61 @@ class Command(NamedTuple):
     """The summary shown in the list of commands."""
 
 
-COMMANDS = {
-    "init": Command("init", "create a mirror, pool or tree from directories, and write its spec"),
-    "check": Command("spec", "validate specs without opening their volumes"),
-    "show": Command("spec", "draw the graph of a spec, or print it in another format"),
-    "explain": Command("spec", "list the translator types, or describe one and its options"),
-    "new": Command("new", "generate a package for a new translator, with tests"),
-    "keygen": Command("keygen", "create a key file for encryption"),
-    "ls": Command("files", "list directories"),
-    "tree": Command("files", "list directories recursively"),
-    "cat": Command("files", "print the contents of files"),
-    "stat": Command("files", "print the attributes of files and directories"),
-    "mkdir": Command("files", "create directories"),
-    "rm": Command("files", "remove files and directories"),
-    "mv": Command("files", "rename or move a file or directory within its volume"),
-    "cp": Command("cp", "copy files and directories into, out of, or between volumes"),
-    "trash": Command("trash", "list, restore or empty the removed and overwritten files of a volume"),
-    "df": Command("df", "show the size and free space of volumes"),
-    "mount": Command("mount", "mount a volume with FUSE"),
-    "unmount": Command("unmount", "unmount a volume"),
-    "serve": Command("serve", "export volumes over the network until SIGTERM or SIGINT"),
-    "keep": Command("keep", "monitor and heal a volume until SIGTERM or SIGINT"),
-    "reload": Command("reload", "apply an edited spec to a running mount, keeper or server"),
-    "status": Command("status", "show the health of a volume, and the next steps if there is a problem"),
-    "heal": Command("heal", "bring every replica of a mirror up to date"),
-    "restore": Command("restore", "copy files, or the whole volume, back from its off-site copy"),
-    "drain": Command("rebalance", "move all files of one disk of a cluster/unify to the others"),
-    "balance": Command("rebalance", "move files of a cluster/unify from full disks to emptier ones"),
-    "eject": Command("eject", "release one disk of a mirror or unify, so that it can be unplugged"),
-    "demo": Command("demo", "demonstrate a mirror that loses a replica during a copy, and heals"),
-    "completion": Command("completion", "print a completion script for bash or zsh"),
+GROUPS = {
+    "set up a volume": {
+        "init": Command("init", "create a mirror, pool or tree from directories, and write its spec"),
+        "check": Command("spec", "validate specs without opening their volumes"),
+        "show": Command("spec", "draw the graph of a spec, or print it in another format"),
+        "explain": Command("spec", "list the translator types, or describe one and its options"),
+        "keygen": Command("keygen", "create a key file for encryption"),
+    },
+    "run a volume": {
+        "mount": Command("mount", "mount a volume with FUSE"),
+        "unmount": Command("unmount", "unmount a volume"),
+        "serve": Command("serve", "export volumes over the network until SIGTERM or SIGINT"),
+        "keep": Command("keep", "monitor and heal a volume until SIGTERM or SIGINT"),
+        "reload": Command("reload", "apply an edited spec to a running mount, keeper or server"),
+    },
+    "work with files": {
+        "ls": Command("files", "list directories"),
+        "tree": Command("files", "list directories recursively"),
+        "cat": Command("files", "print the contents of files"),
+        "stat": Command("files", "print the attributes of files and directories"),
+        "mkdir": Command("files", "create directories"),
+        "rm": Command("files", "remove files and directories"),
+        "mv": Command("files", "rename or move a file or directory within its volume"),
+        "cp": Command("cp", "copy files and directories into, out of, or between volumes"),
+        "df": Command("df", "show the size and free space of volumes"),
+    },
+    "check and repair": {
+        "status": Command("status", "show the health of a volume, and the next steps if there is a problem"),
+        "heal": Command("heal", "bring every replica of a mirror up to date"),
+        "scrub": Command("heal", "compare all files of all replicas, and repair what differs"),
+        "resolve": Command("heal", "choose the version that wins a conflict"),
+        "versions": Command("versions", "list or discard conflict copies"),
+    },
+    "recover files": {
+        "trash": Command("trash", "list, restore or empty the removed and overwritten files of a volume"),
+        "restore": Command("restore", "copy files, or the whole volume, back from its off-site copy"),
+        "lost": Command("heal", "list or discard the files of a pool that no disk has"),
+    },
+    "add, replace and remove disks": {
+        "accept": Command("heal", "start using a new, replaced or restored disk"),
+        "adopt": Command("heal", "add the files that are already on a pool's disks to the pool"),
+        "balance": Command("rebalance", "move files of a cluster/unify from full disks to emptier ones"),
+        "drain": Command("rebalance", "move all files of one disk of a cluster/unify to the others"),
+        "eject": Command("eject", "release one disk of a mirror or unify, so that it can be unplugged"),
+        "forget": Command("heal", "permanently remove a replica or disk from a volume"),
+    },
+    "learn and extend": {
+        "demo": Command("demo", "demonstrate a mirror that loses a replica during a copy, and heals"),
+        "new": Command("new", "generate a package for a new translator, with tests"),
+        "completion": Command("completion", "print a completion script for bash or zsh"),
+    },
 }
+"""The commands by task."""
+
+COMMANDS = {name: command for group in GROUPS.values() for name, command in group.items()}
 
 COMMAND_ALIASES = {"umount": "unmount"}
 """Maps each alias to its command."""

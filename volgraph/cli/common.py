@@ -200,21 +200,35 @@ def full_path(text: str) -> VolumePath:
 
 def require_spec_first(command: str, spec: str, other: str) -> None:
     """Raise `UsageError` for swapped arguments, as in `eject b photos.vol`."""
-    if os.path.isfile(other) and not os.path.isfile(spec):
+    names_volume = spec.startswith(SCHEME) or os.path.isfile(spec.partition(":/")[0]) or os.path.isfile(spec)
+    if os.path.isfile(other.partition(":/")[0]) and not names_volume:
         raise UsageError(f"{command}: the spec comes first", f"run: volgraph {command} {quoted(other)} {quoted(spec)}")
 
 
 # --- subcommands and shared options -----------------------------------------------------------------------------------
 
 
-def add_command(commands: Any, name: str, description: str = "") -> argparse.ArgumentParser:
-    """Add a subcommand. Its help text is its summary from `COMMANDS`, followed by `description`."""
+def add_command(commands: Any, name: str, description: str = "", example: str = "") -> argparse.ArgumentParser:
+    """Add a subcommand. Its help text is its summary from `COMMANDS`, followed by `description`.
+
+    `example` has the arguments of a typical call.
+    """
     help = COMMANDS[name].help
     others = [other for other, meant in COMMAND_ALIASES.items() if meant == name]
     parser: argparse.ArgumentParser = commands.add_parser(
         name, aliases=others, help=help, description=f"{help[0].upper()}{help[1:]}. {description}".strip()
     )
+    if example:
+        parser.epilog = f"Example: `volgraph {name} {example}`"
     return parser
+
+
+def add_subtree_argument(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "spec",
+        metavar="SPEC[:/path]",
+        help="the volume's spec or mount point; with a path, only that file or directory tree",
+    )
 
 
 def add_spec_options(parser: argparse.ArgumentParser, *, waits: bool = True) -> None:

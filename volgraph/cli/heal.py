@@ -1,4 +1,4 @@
-"""heal: bring every replica up to date, and apply the operator's decisions on conflicts and membership."""
+"""heal, and the commands that apply the operator's decisions: scrub, resolve, adopt, accept, forget and lost."""
 
 from __future__ import annotations
 
@@ -7,23 +7,21 @@ import errno
 import json
 import math
 import os
-import stat
 import sys
 import time
-from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 import anyio
 
 from volgraph.graph import State
+from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Finding, Remaining
-from volgraph.graph.errors import ReplicasDiffer
-from volgraph.graph.healing import HealItem, HealReport
+from volgraph.graph.healing import HealReport
 from volgraph.graph.status import SPEC, Remedy, refusal, remedies_of
 from volgraph.graph.status.diagnosis import not_up
-from volgraph.graph.status.text import hints, lines, with_remedies
+from volgraph.graph.status.text import lines, with_remedies
 from volgraph.graph.status.tree import nodes_of
 from volgraph.graph.walk import fill_paths
 from volgraph.volspec.errors import printable
@@ -35,20 +33,20 @@ from ..admin.membership import children_of_mirrors, children_of_pools
 from ..admin.pools import has_mirrored_pools
 from ..opening import entered, started, warn_of_missing_replicas
 from ..text import SpecWords
-from ..vfs.dirs import stat_result
 from ..volume import Volume
 from .common import (
     UsageError,
     VolumePath,
     add_command,
     add_spec_options,
+    add_subtree_argument,
     at_work,
     byte_rate,
     foreign_owner_hints,
     linked,
-    name_of,
     opened,
     path_or_root,
+    require_spec_first,
     run,
     seconds,
     spec_options_of,
@@ -69,227 +67,192 @@ from .heal_output import (
     lines_of,
     missing_lines,
     obstacles,
+    print_hints,
     quarantine_lines,
     report_as_json,
     run_heal,
 )
+from .versions import count_conflict_copies_among, versions
 
-# --- --forget: permanently remove a mirror's replica or a unify's disk ------------------------------------------------
+PROGRESS_SECONDS = 0.5
+SHOWN = 20
+"""The number of objects listed per kind, on a terminal or while a replica is filled. The rest are counted by directory.
+
+For objects still pending after a heal, the limit applies to any output.
+"""
 
 
-async def _stale_warning(admin: Admin) -> str:
-    """Say how recent the available replicas are, since the missing one may have newer data. Return "" if unknown."""
-    newest = await admin.latest_change()
-    return f"the available replicas were last changed at {when(newest // 10**9)}" if newest else ""
+@frozen
+class HealJob:
+    """One heal, with the decisions to apply in it. `Volume.heal` and `Admin.check` describe them."""
+
+    where: VolumePath
+    info: bool = False
+    """Only report what needs healing."""
+    verify: bool = False
+    resolve: str | None = None
+    discard: bool = False
+    keep: str = ""
+    adopt: bool = False
+    accept: str | None = None
+    join: bool = False
+    anyway: bool = False
 
 
-async def heal_forget(args: argparse.Namespace, where: VolumePath) -> int:
-    """Forget a replica or disk.
+# --- the commands -----------------------------------------------------------------------------------------------------
 
-    Without `--anyway`, raise ENODATA if the remaining replicas are known to lack something, since this may be the only
-    complete one.
-    """
-    name, spec = args.forget, SpecWords(where.spec, spec_options_of(args))
-    in_spec = without_self_heal(await linked(args, where.spec))
-    replicas = children_of_mirrors(in_spec)
-    async with entered(in_spec, args.wait, brief=True) as graph:
-        admin = admin_of(graph)
-        left = await admin.forget(name, args.anyway)
-        last_change = await _stale_warning(admin)
-    if not left.is_whole and not args.anyway:
-        _list_incomplete(left)
-        raise _refused(name, left)
-    remove = Remedy(f"remove {name} from {SPEC}")
-    print(printable(f"{name} is forgotten"))
-    if name in children_of_pools(in_spec) or not replicas:
-        _print_hints(spec, remove, run_heal("if it had files, their entries remain; to list them"))
-        return 0
-    print(printable(f"warning: {name} may have newer files{f': {last_change}' if last_change else ''}"))
-    for replica in left.empty:
-        print(printable(f"warning: {replica} is empty, and is used as it is"))
-    for replica in left.incomplete:
-        print(printable(f"warning: {replica} is used as it is: entries may be missing, and files may be old"))
-    _list_incomplete(left)
-    _print_hints(
-        spec,
-        *[remove] * (name in replicas),
-        *[run_heal("if only a part of a file is left, to see how to use it", "--info")] * any(left.incomplete.values()),
-        run_heal("if the disk is found again, to list what differs", "--accept", name),
+
+def register(commands: Any) -> None:
+    for add in (_add_heal, _add_scrub, _add_resolve, _add_adopt, _add_accept, _add_forget, _add_lost):
+        add(commands)
+
+
+def _add_heal(commands: Any) -> None:
+    about = (
+        "Each object gets one line of output. `healed`: all replicas are now equal. `pending`: a replica"
+        " is offline; heal again when it is back. `conflict`: the replicas have different versions and"
+        " you must choose one; the command for each version is shown. `failed`: an error occurred."
+        " `away`: a replica or another part of the volume is offline, and the files of that part are not"
+        " healed. Mirrors behind servers are healed too. The exit status is 1 if anything is left to do."
     )
-    return 0
-
-
-def _print_hints(spec: SpecWords, *remedies: Remedy) -> None:
-    for line in hints(remedies, spec):
-        print(line)
-
-
-def _list_incomplete(left: Remaining) -> None:
-    for path in sorted({path for paths in left.incomplete.values() for path in paths}):
-        print(printable(f"{'incomplete':11}  {os.fsdecode(path)}"))
-
-
-def _refused(name: str, left: Remaining) -> OSError:
-    others, state = (left.empty, "empty") if left.empty else (tuple(left.incomplete), "incomplete")
-    return refusal(
-        errno.ENODATA,
-        f"{name} is not forgotten: it may be the only complete replica,"
-        f" as {' and '.join(others)} {'is' if len(others) == 1 else 'are'} {state}",
-        run_heal(f"bring {name} back; then", *(("--accept", others[0]) if left.empty else ())),
-        run_heal(f"only if {name} is lost for good", "--forget", name, "--anyway"),
+    parser = add_command(commands, "heal", about)
+    add_subtree_argument(parser)
+    parser.add_argument(
+        "--info", action="store_true", help="list pending heals and conflicts without changing anything"
     )
+    parser.add_argument(
+        "--until-healthy",
+        type=seconds,
+        metavar="SECONDS",
+        help="for a rolling restart: heal and wait until every replica is online, current and used by the running"
+        " clients; after SECONDS, print what is outstanding and exit with status 1",
+    )
+    _add_released_flags(parser)
+    _add_job_options(parser)
+    parser.set_defaults(run=lambda args: run(heal, args) if args.until_healthy is None else _heal_until_healthy(args))
 
 
-# --- --versions: list conflict copies, with commands to remove or restore them ----------------------------------------
-
-WITHOUT_FILE = "without a file and perhaps the only copy"
-
-
-class Risk(NamedTuple):
-    """Why a conflict copy may hold the only copy of the latest work, worded for one file and for a count."""
-
-    of_one: str
-    of_many: str
+async def heal(args: argparse.Namespace) -> int:
+    where = path_or_root(args.spec)
+    if _has_released_flags(args):
+        return await _run_released_flags(args, where)
+    return await _run_job(args, HealJob(where, info=args.info))
 
 
-async def list_conflict_copies(args: argparse.Namespace, where: VolumePath) -> int:
-    async with opened(args, where.spec) as volume, suggesting_similar_path(volume, where):
-        found = await _below(volume, where.path)
-        risks = {path: risk for path, st in found if (risk := await _risk_of(volume, path, st))}
-        for path, st in found:
-            is_directory = stat.S_ISDIR(st.st_mode)
-            size = "directory" if is_directory else f"{st.st_size:,} byte{'' if st.st_size == 1 else 's'}"
-            if args.discard:
-                if path in risks and risks[path].of_many == WITHOUT_FILE:
-                    print(printable(f"{'discarding':11}  {name_of(path)}  {risks[path].of_one}"), flush=True)
-                await (volume.rmtree(path) if is_directory else volume.unlink(path))
-            elif path in risks:
-                size += f", {risks[path].of_one}"
-            about = f"{size}  {when(st.st_mtime_ns // 10**9)}"
-            print(printable(f"{'discarded' if args.discard else 'kept':11}  {name_of(path)}  {about}"))
-        version = next((path for path, st in found if not stat.S_ISDIR(st.st_mode)), "")
-        file = version and await _real_file_of(volume, version)
-        directory = next((path for path, st in found if stat.S_ISDIR(st.st_mode)), "")
-        own_name = directory and await _free_name_for(volume, directory)
-        strays = [each for each in await volume.admin.check(where.path, change=False) if each.kind == "stray"]
-    words = SpecWords(where.spec, spec_options_of(args))
-    print(f"{len(found):,} {'discarded' if args.discard else 'kept'}")
-    if found and not args.discard:
-        _print_hints(words, *_advice(found, risks.values(), file, own_name, where))
-    for line in found_lines([each for each in strays if count_conflict_copies_among([each])], words):
-        print(line)  # a unify lists its mirrors' conflict copies only after its next heal
-    return 0
+def _heal_until_healthy(args: argparse.Namespace) -> int:
+    from .heal_wait import HealthWait
+
+    where = path_or_root(args.spec)
+    if args.info or args.list or args.format == "json" or any(getattr(args, name) for name in RELEASED_FLAGS):
+        raise UsageError("heal --until-healthy can be combined only with --rate")
+    if where.path != "/":
+        raise UsageError("heal --until-healthy covers the whole volume", "name the spec without a path")
+    return HealthWait(args, where.spec).run()
 
 
-def _advice(
-    found: Sequence[tuple[str, os.stat_result]],
-    risks: Iterable[Risk],
-    file: str,
-    own_name: str,
-    where: VolumePath,
-) -> Iterator[Remedy]:
-    """Yield the commands that restore or remove conflict copies.
-
-    `file` is the original of the first one. `own_name` is an unused name for the first directory, which is more than a
-    version: its files may exist nowhere else.
-    """
-    directories = [path for path, st in found if stat.S_ISDIR(st.st_mode)]
-    files = [path for path, st in found if not stat.S_ISDIR(st.st_mode)]
-    if files:
-        yield Remedy("to use one in place of its file", ("volgraph", "mv", f"{SPEC}:{files[0]}", f"{SPEC}:{file}"))
-    if directories:
-        rename = ("volgraph", "mv", f"{SPEC}:{directories[0]}", f"{SPEC}:{own_name}")
-        yield Remedy("a directory may have files that exist nowhere else; to keep it", rename)
-    yield Remedy("to remove one", ("volgraph", "rm", *["-r"] * (not files), f"{SPEC}:{(files or directories)[0]}"))
-    counts = Counter(risk.of_many for risk in risks)
-    at_risk = "".join(f", {count:,} of them {what}" for what, count in counts.items())
-    purpose = f"to remove them all{at_risk}{', directories too' * bool(directories)}"
-    yield run_heal(purpose, "--versions", "--discard", path=where.path)
+def _add_scrub(commands: Any) -> None:
+    about = (
+        "Unlike `heal`, it reads every byte, so it also finds bit rot and changes that were made directly on a disk."
+        " The volume stays in use. The output is that of `heal`."
+    )
+    parser = add_command(commands, "scrub", about, example="--rate 50MB photos.vol")
+    add_subtree_argument(parser)
+    _add_job_options(parser)
+    parser.set_defaults(run=lambda args: run(scrub, args))
 
 
-async def _free_name_for(volume: Volume, directory: str) -> str:
-    """Return an unused name for a saved directory, since `mv` would move it into an existing one.
-
-    Part of a table keeps its leading `_`.
-    """
-    from volgraph.translators.common.cluster import without_tag
-
-    above, kept = os.path.split(directory)
-    name, number = os.path.join(above, os.fsdecode(without_tag(os.fsencode(kept)))), 2
-    while await volume.exists(f"{name}-{number}"):
-        number += 1
-    return f"{name}-{number}"
+async def scrub(args: argparse.Namespace) -> int:
+    return await _run_job(args, HealJob(path_or_root(args.spec), verify=True))
 
 
-async def _risk_of(volume: Volume, version: str, st: os.stat_result) -> Risk | None:
-    """Return the risk of discarding a conflict copy. It is None for a directory, or if the original is no older."""
-    if stat.S_ISDIR(st.st_mode):
-        return None
-    try:
-        file = await volume.lstat(await _real_file_of(volume, version))
-    except FileNotFoundError:
-        return Risk(f"there is no file {name_of(_file_of(version))}, so this may be the only copy", WITHOUT_FILE)
-    except OSError as error:
-        why = os.strerror(error.errno or errno.EIO)
-        return Risk(f"its file cannot be read ({why})", "beside a file that cannot be read")
-    return Risk("newer than its file", "newer than the file") if st.st_mtime_ns > file.st_mtime_ns else None
+def _add_resolve(commands: Any) -> None:
+    about = (
+        "`heal --info` lists the conflicts and their versions. A mirror saves the losing versions as conflict copies,"
+        " named like NAME.conflict-CHILD-DATE.jpg."
+    )
+    parser = add_command(commands, "resolve", about, example="photos.vol:/trip/beach.jpg source=a")
+    add_subtree_argument(parser)
+    parser.add_argument(
+        "rule",
+        metavar="RULE",
+        help="in a mirror: source=CHILD, newest, largest or majority; for a file that is on several disks of a pool:"
+        " keep=CHILD, which removes it from the others",
+    )
+    parser.add_argument("--discard", action="store_true", help="remove the losing versions instead of saving them")
+    _add_job_options(parser)
+    parser.set_defaults(run=lambda args: run(resolve, args))
 
 
-def _file_of(version: str) -> str:
-    from volgraph.translators.common.cluster import file_of
-
-    above, name = os.path.split(version)
-    return os.path.join(above, os.fsdecode(file_of(os.fsencode(name))))
-
-
-async def _real_file_of(volume: Volume, version: str) -> str:
-    """Return the path of a conflict copy's original, even if the copy's name was truncated."""
-    from volgraph.translators.common.cluster import may_be_conflict_copy_of, may_be_shortened
-
-    above, name = os.path.split(version)
-    if may_be_shortened(os.fsencode(name)) and not await volume.exists(_file_of(version)):
-        names = await volume.listdir(above)
-        files = [each for each in names if may_be_conflict_copy_of(os.fsencode(name), os.fsencode(each))]
-        if len(files) == 1:
-            return os.path.join(above, files[0])
-    return _file_of(version)
+async def resolve(args: argparse.Namespace) -> int:
+    require_spec_first("resolve", args.spec, args.rule)
+    where = path_or_root(args.spec)
+    rule, _, child = args.rule.partition("=")
+    if rule != "keep":
+        return await _run_job(args, HealJob(where, resolve=args.rule, discard=args.discard))
+    if not child or where.path == "/":
+        raise UsageError("resolve: the rule keep needs a file and a disk", "write SPEC:/path keep=CHILD")
+    return await _run_job(args, HealJob(where, keep=child))
 
 
-def count_conflict_copies_among(healed: Iterable[HealItem | Finding]) -> int:
-    """Count the conflict copies among these objects."""
-    from volgraph.translators.common.cluster import is_conflict_copy
-
-    return sum(is_conflict_copy(os.path.basename(item.path)) for item in healed if item.path is not None)
-
-
-async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_result]]:
-    """Find the conflict copies at or below a path, or those of the file at that path.
-
-    A directory that was saved as a whole counts as one.
-    """
-    from volgraph.translators.common.cluster import is_conflict_copy
-
-    st = await volume.lstat(path)
-    if is_conflict_copy(os.fsencode(os.path.basename(path))):
-        return [(path, st)]
-    is_directory = stat.S_ISDIR(st.st_mode)
-    found, todo = [], [path if is_directory else os.path.dirname(path)]
-    while todo:
-        with suppress(ReplicasDiffer):  # skip a directory until its own conflict is resolved
-            async for entry in volume.scandir(todo.pop()):
-                if is_conflict_copy(os.fsencode(entry.name)):
-                    if is_directory or _file_of(entry.path) == path:
-                        found.append((entry.path, stat_result(entry.iatt)))
-                elif is_directory and entry.is_dir():
-                    todo.append(entry.path)
-    return sorted(found, key=lambda each: each[0])
+def _add_adopt(commands: Any) -> None:
+    about = "The files stay where they are. This also rebuilds a lost namespace, and resumes an interrupted adoption."
+    parser = add_command(commands, "adopt", about, example="pool.vol")
+    add_subtree_argument(parser)
+    _add_job_options(parser)
+    parser.set_defaults(run=lambda args: run(adopt, args))
 
 
-# --- --lost: list or discard a unify's files that no disk has any more ------------------------------------------------
+async def adopt(args: argparse.Namespace) -> int:
+    return await _run_job(args, HealJob(path_or_root(args.spec), adopt=True))
 
 
-async def lost_files(args: argparse.Namespace, where: VolumePath) -> int:
+def _add_accept(commands: Any) -> None:
+    about = (
+        "A mirror fills the replica from the others. Check first that the disk is mounted, because an empty mount"
+        " point looks like a new disk. If the command is interrupted, repeat it."
+    )
+    parser = add_command(commands, "accept", about, example="photos.vol b")
+    _add_member_arguments(parser)
+    parser.add_argument("--join", action="store_true", help="merge the files of a disk from another mirror")
+    _add_job_options(parser)
+    parser.set_defaults(run=lambda args: run(accept, args))
+
+
+async def accept(args: argparse.Namespace) -> int:
+    where = _volume_of_member("accept", args)
+    return await _run_job(args, HealJob(where, accept=args.child, join=args.join, anyway=args.anyway))
+
+
+def _add_forget(commands: Any) -> None:
+    about = (
+        "The volume stops waiting for it; then remove it from the spec. If the disk of a pool still works, `drain` it"
+        " first. To replace a disk, use `accept` instead."
+    )
+    parser = add_command(commands, "forget", about, example="photos.vol b")
+    _add_member_arguments(parser)
+    add_spec_options(parser)
+    parser.set_defaults(run=lambda args: run(forget, args))
+
+
+async def forget(args: argparse.Namespace) -> int:
+    return await _forget(args, _volume_of_member("forget", args), args.child)
+
+
+def _add_lost(commands: Any) -> None:
+    about = "Their directory entries remain after a disk is replaced or forgotten, and reading them fails."
+    parser = add_command(commands, "lost", about, example="pool.vol")
+    add_subtree_argument(parser)
+    parser.add_argument("--discard", action="store_true", help="remove the entries of the lost files")
+    parser.add_argument(
+        "--anyway", action="store_true", help="with --discard: do not leave it to the mirror that has used this pool"
+    )
+    add_spec_options(parser)
+    parser.set_defaults(run=lambda args: run(lost, args))
+
+
+async def lost(args: argparse.Namespace) -> int:
     """List or discard lost files. While a disk is offline, nothing counts as lost and nothing is removed."""
+    where = path_or_root(args.spec)
     words = SpecWords(where.spec, spec_options_of(args))
     async with opened(args, where.spec) as volume:
         try:
@@ -309,49 +272,8 @@ async def lost_files(args: argparse.Namespace, where: VolumePath) -> int:
     return int(bool(missing) or any(each.kind == "failed" for each in found))
 
 
-# --- the command ------------------------------------------------------------------------------------------------------
-
-ABOUT = (
-    "Each object gets one line of output. `healed`: all replicas are now equal. `pending`: a replica"
-    " is offline; heal again when it is back. `conflict`: the replicas have different versions and"
-    " you must choose one; the command for each version is shown. `failed`: an error occurred."
-    " `away`: a replica or another part of the volume is offline, and the files of that part are not"
-    " healed. Mirrors behind servers are healed too. The exit status is 1 if anything is left to do."
-)
-
-
-PROGRESS_SECONDS = 0.5
-SHOWN = 20
-"""The number of objects listed per kind, on a terminal or while a replica is filled. The rest are counted by directory.
-
-For objects still pending after a heal, the limit applies to any output.
-"""
-
-
-def register(commands: Any) -> None:
-    parser = add_command(commands, "heal", ABOUT)
-    parser.add_argument(
-        "spec",
-        metavar="SPEC[:/path]",
-        help="the volume's spec or mount point; with a path, only that file or directory tree",
-    )
-    parser.add_argument(
-        "--info", action="store_true", help="list pending heals and conflicts without changing anything"
-    )
-    parser.add_argument(
-        "--verify",
-        "--full",
-        action="store_true",
-        help="compare all files of all replicas byte by byte, not only those known to differ",
-    )
-    parser.add_argument(
-        "--until-healthy",
-        type=seconds,
-        metavar="SECONDS",
-        help="for a rolling restart: heal and wait until every replica is online, current and used by the running"
-        " clients; after SECONDS, print what is outstanding and exit with status 1",
-    )
-    _add_decisions(parser)
+def _add_job_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options that `_run_job` reads."""
     parser.add_argument(
         "--rate",
         type=byte_rate,
@@ -367,122 +289,54 @@ def register(commands: Any) -> None:
     )
     parser.add_argument("--format", choices=("text", "json"), default="text", help="output format (default text)")
     add_spec_options(parser)
-    parser.set_defaults(run=lambda args: run(heal, args) if args.until_healthy is None else _heal_until_healthy(args))
 
 
-def _heal_until_healthy(args: argparse.Namespace) -> int:
-    from .heal_wait import HealthWait
-
-    where = path_or_root(args.spec)
-    jobs = (args.info, args.verify, args.resolve, args.versions, args.lost, args.accept, args.forget, args.adopt)
-    modifiers = (args.keep, args.discard, args.join, args.anyway, args.list, args.format == "json")
-    if any(jobs) or any(modifiers):
-        raise UsageError("heal --until-healthy can be combined only with --rate")
-    if where.path != "/":
-        raise UsageError("heal --until-healthy covers the whole volume", "name the spec without a path")
-    return HealthWait(args, where.spec).run()
-
-
-def _add_decisions(parser: argparse.ArgumentParser) -> None:
-    """Add the options that list and resolve what a heal cannot decide by itself."""
-    parser.add_argument(
-        "--resolve",
-        metavar="RULE",
-        help="resolve conflicts by RULE: source=CHILD, newest, largest or majority. The other versions are"
-        " saved as conflict copies, named like NAME.conflict-CHILD-DATE.jpg",
-    )
-    parser.add_argument("--versions", action="store_true", help="list the conflict copies instead of healing")
-    parser.add_argument(
-        "--lost",
-        action="store_true",
-        help="list the files of a cluster/unify that no disk has, instead of healing",
-    )
-    parser.add_argument(
-        "--discard",
-        action="store_true",
-        help="with --resolve or --versions: delete the other versions; with --lost: remove the entries of lost files",
-    )
-    parser.add_argument(
-        "--accept",
-        metavar="CHILD",
-        help="resync this replica from the others: its disk is new or restored, or its directory was always empty",
-    )
-    parser.add_argument(
-        "--join",
-        action="store_true",
-        help="with --accept: merge the files of a disk from another mirror into this one",
-    )
-    parser.add_argument("--forget", metavar="CHILD", help="permanently remove this replica or disk from the volume")
+def _add_member_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("spec", metavar="SPEC", help="the volume's spec or mount point")
+    parser.add_argument("child", metavar="CHILD", help="the name of the replica or disk, as `volgraph status` shows it")
     parser.add_argument(
         "--anyway",
         action="store_true",
-        help="with --forget or --accept: use the other replicas as they are, even if they are empty, outdated"
-        " or incomplete; with --lost --discard: do not leave it to the mirror that has used this pool",
-    )
-    parser.add_argument(
-        "--adopt",
-        action="store_true",
-        help="for a cluster/unify: add files that exist only on a disk to the namespace; this also rebuilds a"
-        " lost namespace",
-    )
-    parser.add_argument(
-        "--keep",
-        metavar="CHILD",
-        default="",
-        help="for a file that is on several disks of a cluster/unify: keep the one on CHILD and remove the others",
+        help="use the other replicas as they are, even if they are empty, outdated or incomplete",
     )
 
 
-def _refuse_conflicting_options(args: argparse.Namespace, where: VolumePath) -> None:
-    changes = (args.verify, args.resolve is not None, args.accept)
-    others = (args.info, *changes, args.forget, args.adopt, args.keep)
-    for option, is_set in (("--versions", args.versions), ("--lost", args.lost)):
-        if is_set and (any(others) or args.format == "json" or args.versions is args.lost):
-            raise UsageError(f"heal {option} can be combined only with --discard")
-    if args.versions or args.lost:
-        return
-    if args.info and any((*changes, args.discard, args.adopt, args.keep)):
-        raise UsageError("heal --info cannot be combined with options that change the volume")
-    if args.discard and args.resolve is None:
-        raise UsageError("heal --discard needs --resolve, --versions or --lost")
-    if args.keep and where.path in ("", "/"):
-        raise UsageError("heal --keep needs a file", "name it as SPEC:/path")
-    if args.join and not args.accept:
-        raise UsageError("heal --join needs --accept")
-    if args.anyway and not (args.forget or args.accept):
-        raise UsageError("heal --anyway needs --forget or --accept")
-    if args.forget and (args.info or any(changes) or args.format == "json"):
-        raise UsageError("heal --forget can be combined only with --anyway")
-
-
-async def heal(args: argparse.Namespace) -> int:
+def _volume_of_member(name: str, args: argparse.Namespace) -> VolumePath:
+    """Validate the arguments `SPEC CHILD` of a command, and return the volume's root."""
+    require_spec_first(name, args.spec, args.child)
     where = path_or_root(args.spec)
-    _refuse_conflicting_options(args, where)
-    if args.versions:
-        return await list_conflict_copies(args, where)
-    if args.lost:
-        return await lost_files(args, where)
-    if args.forget:
-        return await heal_forget(args, where)
+    if where.path != "/":
+        raise UsageError(f"{name} applies to a whole disk", "name the spec without a path")
+    if not args.child:
+        raise UsageError(f"{name}: CHILD is empty", "name a replica or disk that `volgraph status` shows")
+    return where
+
+
+# --- running a heal ---------------------------------------------------------------------------------------------------
+
+
+async def _run_job(args: argparse.Namespace, job: HealJob) -> int:
+    """Heal, print the report with its hints, and return the exit status."""
+    where = job.where
     words = SpecWords(where.spec, spec_options_of(args))
     # Accept before opening the volume, which may be down until the replica is accepted.
-    before, old = await _accepted(args, where) if args.accept else (None, ())
-    adopted = await _namespaces_built(args, where) if args.adopt else []
-    limit = SHOWN if (args.accept or sys.stdout.isatty()) and not args.list else math.inf
+    before, old = await _accepted(args, job, job.accept) if job.accept else (None, ())
+    adopted = await _namespaces_built(args, where) if job.adopt else []
+    limit = SHOWN if (job.accept or sys.stdout.isatty()) and not args.list else math.inf
     healed = HealedLines(limit)
-    async with opened_to_inspect(args, where.spec) if args.info else opened_to_heal(args, where.spec) as volume:
+    async with opened_to_inspect(args, where.spec) if job.info else opened_to_heal(args, where.spec) as volume:
         async with suggesting_similar_path(volume, where):
-            with _with_resume_hint(args):
-                report = await (volume.pending(where) if args.info else _healed(args, volume, where, healed))
+            with _with_resume_hint(args, job):
+                report = await (volume.pending(where) if job.info else _healed(args, job, volume, healed))
         if before is not None:
             report.healed = [*(await fill_paths(volume.graph.top, before)).healed, *report.healed]
             await volume.admin.add_restored_entries(old, report)
         try:
-            with _with_resume_hint(args):
-                found = adopted + await volume.admin.check(where.path, args.adopt, args.keep, not args.info)
-                if not args.info and any(each.kind == "adopted" for each in found):
+            with _with_resume_hint(args, job):
+                found = adopted + await volume.admin.check(where.path, job.adopt, job.keep, not job.info)
+                if not job.info and any(each.kind == "adopted" for each in found):
                     # Only now can the mirrors below see these files and find that their replicas differ.
-                    again = await _healed(args, volume, where, healed)
+                    again = await _healed(args, job, volume, healed)
                     again.healed[:0] = report.healed
                     again.unlisted += report.unlisted
                     report = again
@@ -508,12 +362,12 @@ async def heal(args: argparse.Namespace) -> int:
         print(json.dumps(result, indent=2))
         return status
     healed.end(report.healed)
-    waiting = limit if args.info or args.list else SHOWN  # keep the hints below from being buried
+    waiting = limit if job.info or args.list else SHOWN  # keep the hints below from being buried
     for line in lines_of(report, words, healed=False, limit=limit, all_names=args.list, pending=waiting):
         print(line)
-    if not args.info and (count := count_conflict_copies_among(report.healed)):
+    if not job.info and (count := count_conflict_copies_among(report.healed)):
         print(f"{count:,} saved as {'a conflict copy' if count == 1 else 'conflict copies'}")
-        _print_hints(words, run_heal("to list all conflict copies", "--versions"))
+        print_hints(words, run_heal("to list all conflict copies", "--versions"))
     for line in lines(*obstacles(report, offline), spec=words):
         print(line)
     for line in missing_lines(missing, words):
@@ -529,14 +383,14 @@ async def heal(args: argparse.Namespace) -> int:
     return status
 
 
-async def _accepted(args: argparse.Namespace, where: VolumePath) -> tuple[HealReport, Sequence[OldDiskEntries]]:
+async def _accepted(args: argparse.Namespace, job: HealJob, name: str) -> tuple[HealReport, Sequence[OldDiskEntries]]:
     """Accept a replica. Return what that healed, and the entries that only its disk had beforehand."""
-    async with entered(without_self_heal(await linked(args, where.spec)), args.wait, brief=True) as graph:
+    async with entered(without_self_heal(await linked(args, job.where.spec)), args.wait, brief=True) as graph:
         admin = admin_of(graph)
         try:
-            with _with_resume_hint(args):
-                old = await admin.entries_only_on(args.accept)
-                return await admin.accept(args.accept, args.join, args.anyway), old
+            with _with_resume_hint(args, job):
+                old = await admin.entries_only_on(name)
+                return await admin.accept(name, job.join, job.anyway), old
         except OSError as error:
             remedies = remedies_of(error)
             if any("--forget" in each.argv for each in remedies) and (last_change := await _stale_warning(admin)):
@@ -559,19 +413,19 @@ async def _namespaces_built(args: argparse.Namespace, where: VolumePath) -> list
 
 
 @contextmanager
-def _with_resume_hint(args: argparse.Namespace) -> Iterator[None]:
+def _with_resume_hint(args: argparse.Namespace, job: HealJob) -> Iterator[None]:
     """If filling a replica is interrupted, print that it is incomplete and how to resume."""
     try:
         yield
     except anyio.get_cancelled_exc_class():
-        if args.accept:
-            resume = run_heal("to resume", "--accept", args.accept)
-            spec = SpecWords(path_or_root(args.spec).spec, spec_options_of(args))
-            report_problem(f"interrupted: {args.accept} is still incomplete", [spec.resolve(resume)])
+        if job.accept:
+            resume = run_heal("to resume", "--accept", job.accept)
+            spec = SpecWords(job.where.spec, spec_options_of(args))
+            report_problem(f"interrupted: {job.accept} is still incomplete", [spec.resolve(resume)])
         raise
 
 
-async def _healed(args: argparse.Namespace, volume: Volume, where: VolumePath, healed: HealedLines) -> HealReport:
+async def _healed(args: argparse.Namespace, job: HealJob, volume: Volume, healed: HealedLines) -> HealReport:
     """Heal, printing each object as soon as it is healed if its path is already known."""
 
     def step(report: HealReport) -> None:
@@ -580,9 +434,11 @@ async def _healed(args: argparse.Namespace, volume: Volume, where: VolumePath, h
             if item.path is not None and args.format == "text":
                 healed.show(item)
 
-    how = {"resolve": args.resolve, "verify": args.verify or args.accept is not None, "discard": args.discard}
-    with progress_shown(volume, f"{where}: {'comparing all replicas' if args.verify else 'healing'}") as line:
-        return await volume.heal(where, **how, progress=step, rate=args.rate)
+    verify = job.verify or job.accept is not None
+    with progress_shown(volume, f"{job.where}: {'comparing all replicas' if job.verify else 'healing'}") as line:
+        return await volume.heal(
+            job.where, resolve=job.resolve, verify=verify, discard=job.discard, progress=step, rate=args.rate
+        )
 
 
 @contextmanager
@@ -630,3 +486,144 @@ async def opened_to_inspect(args: argparse.Namespace, spec: str) -> AsyncIterato
             yield volume
         finally:
             volume.close()
+
+
+# --- forgetting a replica or disk -------------------------------------------------------------------------------------
+
+
+async def _stale_warning(admin: Admin) -> str:
+    """Say how recent the available replicas are, since the missing one may have newer data. Return "" if unknown."""
+    newest = await admin.latest_change()
+    return f"the available replicas were last changed at {when(newest // 10**9)}" if newest else ""
+
+
+async def _forget(args: argparse.Namespace, where: VolumePath, name: str) -> int:
+    """Forget a replica or disk.
+
+    Without `--anyway`, raise ENODATA if the remaining replicas are known to lack something, since this may be the only
+    complete one.
+    """
+    spec = SpecWords(where.spec, spec_options_of(args))
+    in_spec = without_self_heal(await linked(args, where.spec))
+    replicas = children_of_mirrors(in_spec)
+    async with entered(in_spec, args.wait, brief=True) as graph:
+        admin = admin_of(graph)
+        left = await admin.forget(name, args.anyway)
+        last_change = await _stale_warning(admin)
+    if not left.is_whole and not args.anyway:
+        _list_incomplete(left)
+        raise _refused(name, left)
+    remove = Remedy(f"remove {name} from {SPEC}")
+    print(printable(f"{name} is forgotten"))
+    if name in children_of_pools(in_spec) or not replicas:
+        print_hints(spec, remove, run_heal("if it had files, their entries remain; to list them"))
+        return 0
+    print(printable(f"warning: {name} may have newer files{f': {last_change}' if last_change else ''}"))
+    for replica in left.empty:
+        print(printable(f"warning: {replica} is empty, and is used as it is"))
+    for replica in left.incomplete:
+        print(printable(f"warning: {replica} is used as it is: entries may be missing, and files may be old"))
+    _list_incomplete(left)
+    print_hints(
+        spec,
+        *[remove] * (name in replicas),
+        *[run_heal("if only a part of a file is left, to see how to use it", "--info")] * any(left.incomplete.values()),
+        run_heal("if the disk is found again, to list what differs", "--accept", name),
+    )
+    return 0
+
+
+def _list_incomplete(left: Remaining) -> None:
+    for path in sorted({path for paths in left.incomplete.values() for path in paths}):
+        print(printable(f"{'incomplete':11}  {os.fsdecode(path)}"))
+
+
+def _refused(name: str, left: Remaining) -> OSError:
+    others, state = (left.empty, "empty") if left.empty else (tuple(left.incomplete), "incomplete")
+    return refusal(
+        errno.ENODATA,
+        f"{name} is not forgotten: it may be the only complete replica,"
+        f" as {' and '.join(others)} {'is' if len(others) == 1 else 'are'} {state}",
+        run_heal(f"bring {name} back; then", *(("--accept", others[0]) if left.empty else ())),
+        run_heal(f"only if {name} is lost for good", "--forget", name, "--anyway"),
+    )
+
+
+# --- flags of heal that have become commands --------------------------------------------------------------------------
+
+RELEASED_FLAGS = (
+    "verify",
+    "resolve",
+    "keep",
+    "adopt",
+    "accept",
+    "forget",
+    "versions",
+    "lost",
+    "discard",
+    "join",
+    "anyway",
+)
+"""Scripts and the hints of older servers use these. Unlike the commands, several can be combined in one heal."""
+
+
+def _add_released_flags(parser: argparse.ArgumentParser) -> None:
+    metavars = {"resolve": "RULE", "keep": "CHILD", "accept": "CHILD", "forget": "CHILD"}
+    listed = []
+    for name in RELEASED_FLAGS:
+        flags = ["--verify", "--full"] if name == "verify" else [f"--{name}"]
+        if name in metavars:
+            parser.add_argument(*flags, metavar=metavars[name], help=argparse.SUPPRESS)
+        else:
+            parser.add_argument(*flags, action="store_true", help=argparse.SUPPRESS)
+        listed += flags
+    parser.epilog = f"Replaced by the commands in `volgraph --help`, but still accepted: {', '.join(listed)}."
+
+
+def _has_released_flags(args: argparse.Namespace) -> bool:
+    return any(getattr(args, name) not in (None, False) for name in RELEASED_FLAGS)
+
+
+async def _run_released_flags(args: argparse.Namespace, where: VolumePath) -> int:
+    _refuse_conflicting_options(args, where)
+    if args.versions:
+        return await versions(args)
+    if args.lost:
+        return await lost(args)
+    if args.forget:
+        return await _forget(args, where, args.forget)
+    job = HealJob(
+        where,
+        info=args.info,
+        verify=args.verify,
+        resolve=args.resolve,
+        discard=args.discard,
+        keep=args.keep or "",
+        adopt=args.adopt,
+        accept=args.accept,
+        join=args.join,
+        anyway=args.anyway,
+    )
+    return await _run_job(args, job)
+
+
+def _refuse_conflicting_options(args: argparse.Namespace, where: VolumePath) -> None:
+    changes = (args.verify, args.resolve is not None, args.accept)
+    others = (args.info, *changes, args.forget, args.adopt, args.keep)
+    for option, is_set in (("--versions", args.versions), ("--lost", args.lost)):
+        if is_set and (any(others) or args.format == "json" or args.versions is args.lost):
+            raise UsageError(f"heal {option} can be combined only with --discard")
+    if args.versions or args.lost:
+        return
+    if args.info and any((*changes, args.discard, args.adopt, args.keep)):
+        raise UsageError("heal --info cannot be combined with options that change the volume")
+    if args.discard and args.resolve is None:
+        raise UsageError("heal --discard needs --resolve, --versions or --lost")
+    if args.keep and where.path in ("", "/"):
+        raise UsageError("heal --keep needs a file", "name it as SPEC:/path")
+    if args.join and not args.accept:
+        raise UsageError("heal --join needs --accept")
+    if args.anyway and not (args.forget or args.accept):
+        raise UsageError("heal --anyway needs --forget or --accept")
+    if args.forget and (args.info or any(changes) or args.format == "json"):
+        raise UsageError("heal --forget can be combined only with --anyway")

@@ -91,6 +91,11 @@ def hint_lines(remedies: Iterable[Remedy], spec: SpecWords) -> list[str]:
     return [f"{'':11}  {line}" for line in hints(remedies, spec)]
 
 
+def print_hints(spec: SpecWords, *remedies: Remedy) -> None:
+    for line in hints(remedies, spec):
+        print(line)
+
+
 FREE_SPACE = Remedy("to free some space", ("volgraph", "rm", f"{SPEC}:/PATH"))
 REPEAT = Remedy("then repeat this command")
 

@@ -10,6 +10,8 @@ from collections.abc import Collection, Sequence
 from itertools import pairwise, takewhile
 from typing import Any, NoReturn
 
+from . import GROUPS
+
 NEGATIVE = re.compile(r"-\.?\d")
 
 
@@ -33,6 +35,26 @@ class OneLineParser(argparse.ArgumentParser):
         if os.path.lexists(word):
             self.error(f"unknown option {shlex.quote(word)}: if you mean the file, write {shlex.quote(f'./{word}')}")
         self.error(f"unknown option {shlex.quote(name)}{close_to(name, self.options)}")
+
+
+class MainParser(OneLineParser):
+    """The parser of `volgraph` itself, whose help lists the commands by task."""
+
+    def format_help(self) -> str:
+        sections = {
+            task: [argparse.Action([], name, help=command.help) for name, command in group.items()]
+            for task, group in GROUPS.items()
+        }
+        sections["options"] = [action for action in self._actions if action.option_strings]
+        formatter = self._get_formatter()
+        formatter.add_usage(self.usage, self._actions, [])
+        formatter.add_text(self.description)
+        for title, actions in sections.items():
+            formatter.start_section(title)
+            formatter.add_arguments(actions)
+            formatter.end_section()
+        formatter.add_text(self.epilog)
+        return formatter.format_help()
 
 
 class CommandParser(OneLineParser):
@@ -61,7 +83,7 @@ class CommandParser(OneLineParser):
         super().error(message)
 
     def _spec_as_value(self) -> str:
-        """Explain a missing option value: `heal --accept photos.vol` lacks the replica's name, not the spec."""
+        """Explain a missing option value: `status --top photos.vol` lacks the volume's name, not the spec."""
         for option, word in pairwise(self._words):
             action = self._option_string_actions.get(option)
             if action is not None and action.nargs is None and os.path.isfile(word.partition(":/")[0]):
@@ -70,7 +92,7 @@ class CommandParser(OneLineParser):
 
 
 def close_to(word: str, known: Collection[str]) -> str:
-    """Return a suggestion such as `: did you mean --accept?`, or "" if no known word is similar."""
+    """Return a suggestion such as `: did you mean --anyway?`, or "" if no known word is similar."""
     from difflib import get_close_matches
 
     plain = {each.lstrip("-"): each for each in known if len(each) > 2}

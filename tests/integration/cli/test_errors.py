@@ -30,6 +30,13 @@ COMMANDS = {
     "df": ["{spec}"],
     "status": ["{spec}"],
     "heal": ["{spec}"],
+    "scrub": ["{spec}"],
+    "resolve": ["{spec}", "newest"],
+    "versions": ["{spec}"],
+    "lost": ["{spec}"],
+    "adopt": ["{spec}"],
+    "accept": ["{spec}", "b"],
+    "forget": ["{spec}", "b"],
     "drain": ["{spec}", "b"],
     "balance": ["{spec}"],
     "serve": ["{spec}"],
@@ -43,7 +50,7 @@ COMMANDS = {
     "cp": ["{spec}:/f", "out"],
 }
 OPENING = [name for name in COMMANDS if name not in ("check", "show")]
-PATHS = ["ls", "tree", "df", "stat", "cat", "rm", "mv", "cp", "heal"]
+PATHS = ["ls", "tree", "df", "stat", "cat", "rm", "mv", "cp", "heal", "scrub", "versions"]
 OTHERS = {"init", "completion", "keygen", "restore", "explain", "new", "demo", "unmount", "keep", "trash", "reload"}
 DIAGNOSIS = re.compile(r"\S+\.vol:\d+:\d+: .*")
 
@@ -74,7 +81,7 @@ def one_line(error: str) -> bool:
 def test_the_table_has_every_command(run: Runner, capsys: pytest.CaptureFixture[str]) -> None:
     main(["--help"])
 
-    assert set(re.findall(r"^    ([a-z]+)\s", capsys.readouterr().out, re.MULTILINE)) == {*COMMANDS, *OTHERS}
+    assert set(re.findall(r"^  ([a-z]+)\s", capsys.readouterr().out, re.MULTILINE)) == {*COMMANDS, *OTHERS}
 
 
 def test_help_is_a_word_too(capsys: pytest.CaptureFixture[str]) -> None:

@@ -293,7 +293,7 @@ def test_help_has_status_0_and_says_what_every_command_does(run: Runner) -> None
     status, out, _ = run("--help")
 
     assert status == 0
-    assert sorted(re.findall(r"^    ([a-z]+)\s", out, re.MULTILINE)) == sorted(COMMANDS)
+    assert sorted(re.findall(r"^  ([a-z]+)\s", out, re.MULTILINE)) == sorted(COMMANDS)
     for command in COMMANDS:
         status, told, _ = run(command, "--help")
         assert status == 0

@@ -85,8 +85,8 @@ def help_text(*command):
 
 
 def flags(*command):
-    """Return the flags that `--help` defines, and each `FLAG CHOICE`."""
-    found = set()
+    """Return the flags that `--help` defines or lists as still accepted, and each `FLAG CHOICE`."""
+    found = set(re.findall(r"--\w+", help_text(*command).partition("accepted:")[2]))
     for line in re.findall(r"^  (-.*?)(?:  |$)", help_text(*command), re.MULTILINE):
         spellings = [each.split()[0] for each in line.split(", ")]
         choices = [choice for listed in re.findall(r"\{(.*?)\}", line) for choice in listed.split(",")]
@@ -95,7 +95,7 @@ def flags(*command):
 
 
 if __name__ == "__main__":
-    commands = ["", *re.findall(r"^    (\w+)  ", help_text(), re.MULTILINE)]
+    commands = ["", *re.findall(r"^ {2,4}(\w+)  ", help_text(), re.MULTILINE)]
     surface = {
         "names": names(),
         "options": {name: options(cls) for name, cls in Types().items()},

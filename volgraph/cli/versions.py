@@ -1,0 +1,191 @@
+"""versions: list conflict copies, with the commands that restore or remove them."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import os
+import stat
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from volgraph.graph.admin import Finding
+from volgraph.graph.errors import ReplicasDiffer
+from volgraph.graph.healing import HealItem
+from volgraph.graph.status import SPEC, Remedy
+from volgraph.volspec.errors import printable
+
+from ..text import SpecWords
+from ..vfs.dirs import stat_result
+from ..volume import Volume
+from .common import (
+    VolumePath,
+    add_command,
+    add_spec_options,
+    add_subtree_argument,
+    name_of,
+    opened,
+    path_or_root,
+    run,
+    spec_options_of,
+    suggesting_similar_path,
+)
+from .files import when
+from .heal_output import (
+    found_lines,
+    print_hints,
+)
+
+WITHOUT_FILE = "without a file and perhaps the only copy"
+
+
+class Risk(NamedTuple):
+    """Why a conflict copy may hold the only copy of the latest work, worded for one file and for a count."""
+
+    of_one: str
+    of_many: str
+
+
+def register(commands: Any) -> None:
+    about = "A conflict copy is a losing version that `resolve` or a heal has saved beside its file."
+    parser = add_command(commands, "versions", about, example="photos.vol:/trip")
+    add_subtree_argument(parser)
+    parser.add_argument("--discard", action="store_true", help="remove the conflict copies")
+    add_spec_options(parser)
+    parser.set_defaults(run=lambda args: run(versions, args))
+
+
+async def versions(args: argparse.Namespace) -> int:
+    where = path_or_root(args.spec)
+    async with opened(args, where.spec) as volume, suggesting_similar_path(volume, where):
+        found = await _below(volume, where.path)
+        risks = {path: risk for path, st in found if (risk := await _risk_of(volume, path, st))}
+        for path, st in found:
+            is_directory = stat.S_ISDIR(st.st_mode)
+            size = "directory" if is_directory else f"{st.st_size:,} byte{'' if st.st_size == 1 else 's'}"
+            if args.discard:
+                if path in risks and risks[path].of_many == WITHOUT_FILE:
+                    print(printable(f"{'discarding':11}  {name_of(path)}  {risks[path].of_one}"), flush=True)
+                await (volume.rmtree(path) if is_directory else volume.unlink(path))
+            elif path in risks:
+                size += f", {risks[path].of_one}"
+            about = f"{size}  {when(st.st_mtime_ns // 10**9)}"
+            print(printable(f"{'discarded' if args.discard else 'kept':11}  {name_of(path)}  {about}"))
+        version = next((path for path, st in found if not stat.S_ISDIR(st.st_mode)), "")
+        file = version and await _real_file_of(volume, version)
+        directory = next((path for path, st in found if stat.S_ISDIR(st.st_mode)), "")
+        own_name = directory and await _free_name_for(volume, directory)
+        strays = [each for each in await volume.admin.check(where.path, change=False) if each.kind == "stray"]
+    words = SpecWords(where.spec, spec_options_of(args))
+    print(f"{len(found):,} {'discarded' if args.discard else 'kept'}")
+    if found and not args.discard:
+        print_hints(words, *_advice(found, risks.values(), file, own_name, where))
+    for line in found_lines([each for each in strays if count_conflict_copies_among([each])], words):
+        print(line)  # a unify lists its mirrors' conflict copies only after its next heal
+    return 0
+
+
+def _advice(
+    found: Sequence[tuple[str, os.stat_result]],
+    risks: Iterable[Risk],
+    file: str,
+    own_name: str,
+    where: VolumePath,
+) -> Iterator[Remedy]:
+    """Yield the commands that restore or remove conflict copies.
+
+    `file` is the original of the first one. `own_name` is an unused name for the first directory, which is more than a
+    version: its files may exist nowhere else.
+    """
+    directories = [path for path, st in found if stat.S_ISDIR(st.st_mode)]
+    files = [path for path, st in found if not stat.S_ISDIR(st.st_mode)]
+    if files:
+        yield Remedy("to use one in place of its file", ("volgraph", "mv", f"{SPEC}:{files[0]}", f"{SPEC}:{file}"))
+    if directories:
+        rename = ("volgraph", "mv", f"{SPEC}:{directories[0]}", f"{SPEC}:{own_name}")
+        yield Remedy("a directory may have files that exist nowhere else; to keep it", rename)
+    yield Remedy("to remove one", ("volgraph", "rm", *["-r"] * (not files), f"{SPEC}:{(files or directories)[0]}"))
+    counts = Counter(risk.of_many for risk in risks)
+    at_risk = "".join(f", {count:,} of them {what}" for what, count in counts.items())
+    purpose = f"to remove them all{at_risk}{', directories too' * bool(directories)}"
+    yield Remedy.run(purpose, "heal", "--versions", "--discard", path=where.path)
+
+
+async def _free_name_for(volume: Volume, directory: str) -> str:
+    """Return an unused name for a saved directory, since `mv` would move it into an existing one.
+
+    Part of a table keeps its leading `_`.
+    """
+    from volgraph.translators.common.cluster import without_tag
+
+    above, kept = os.path.split(directory)
+    name, number = os.path.join(above, os.fsdecode(without_tag(os.fsencode(kept)))), 2
+    while await volume.exists(f"{name}-{number}"):
+        number += 1
+    return f"{name}-{number}"
+
+
+async def _risk_of(volume: Volume, version: str, st: os.stat_result) -> Risk | None:
+    """Return the risk of discarding a conflict copy. It is None for a directory, or if the original is no older."""
+    if stat.S_ISDIR(st.st_mode):
+        return None
+    try:
+        file = await volume.lstat(await _real_file_of(volume, version))
+    except FileNotFoundError:
+        return Risk(f"there is no file {name_of(_file_of(version))}, so this may be the only copy", WITHOUT_FILE)
+    except OSError as error:
+        why = os.strerror(error.errno or errno.EIO)
+        return Risk(f"its file cannot be read ({why})", "beside a file that cannot be read")
+    return Risk("newer than its file", "newer than the file") if st.st_mtime_ns > file.st_mtime_ns else None
+
+
+def _file_of(version: str) -> str:
+    from volgraph.translators.common.cluster import file_of
+
+    above, name = os.path.split(version)
+    return os.path.join(above, os.fsdecode(file_of(os.fsencode(name))))
+
+
+async def _real_file_of(volume: Volume, version: str) -> str:
+    """Return the path of a conflict copy's original, even if the copy's name was truncated."""
+    from volgraph.translators.common.cluster import may_be_conflict_copy_of, may_be_shortened
+
+    above, name = os.path.split(version)
+    if may_be_shortened(os.fsencode(name)) and not await volume.exists(_file_of(version)):
+        names = await volume.listdir(above)
+        files = [each for each in names if may_be_conflict_copy_of(os.fsencode(name), os.fsencode(each))]
+        if len(files) == 1:
+            return os.path.join(above, files[0])
+    return _file_of(version)
+
+
+def count_conflict_copies_among(healed: Iterable[HealItem | Finding]) -> int:
+    """Count the conflict copies among these objects."""
+    from volgraph.translators.common.cluster import is_conflict_copy
+
+    return sum(is_conflict_copy(os.path.basename(item.path)) for item in healed if item.path is not None)
+
+
+async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_result]]:
+    """Find the conflict copies at or below a path, or those of the file at that path.
+
+    A directory that was saved as a whole counts as one.
+    """
+    from volgraph.translators.common.cluster import is_conflict_copy
+
+    st = await volume.lstat(path)
+    if is_conflict_copy(os.fsencode(os.path.basename(path))):
+        return [(path, st)]
+    is_directory = stat.S_ISDIR(st.st_mode)
+    found, todo = [], [path if is_directory else os.path.dirname(path)]
+    while todo:
+        with suppress(ReplicasDiffer):  # skip a directory until its own conflict is resolved
+            async for entry in volume.scandir(todo.pop()):
+                if is_conflict_copy(os.fsencode(entry.name)):
+                    if is_directory or _file_of(entry.path) == path:
+                        found.append((entry.path, stat_result(entry.iatt)))
+                elif is_directory and entry.is_dir():
+                    todo.append(entry.path)
+    return sorted(found, key=lambda each: each[0])
