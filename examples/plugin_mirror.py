@@ -12,7 +12,7 @@ root records that, and the next heal copies the tree again. The volume is down w
 never conflict.
 
 This is a teaching example. It replicates no extended attributes during a heal, and after a crash between the two halves
-of a change only `heal --verify` repairs the backup.
+of a change only `scrub` repairs the backup.
 """
 
 import errno

@@ -7,7 +7,7 @@ name.
 | protocol | what it gives a node | required methods |
 |---|---|---|
 | `Healable` | pending heals in `status`; repair by `heal` and `keep` | `pending`, `heal` |
-| `Membership` | `eject`; optionally `heal --accept` and `heal --forget` | `prepare_eject` |
+| `Membership` | `eject`; optionally `accept` and `forget` | `prepare_eject` |
 | `Diagnosable` | its own problems and remedies in `status` | `diagnose` |
 
 Every node appears in `status` as up or down, and a cluster with a child that is down as degraded. So a new mirror needs
@@ -246,7 +246,7 @@ class Remaining:
 
 
 class Membership(ABC):
-    """A cluster whose members the operator can `eject`, `heal --accept` and `heal --forget`.
+    """A cluster whose members the operator can `eject`, `accept` and `forget`.
 
     Only `prepare_eject` is required: the defaults suit a cluster that uses every child that is up, and remembers none.
     """

@@ -292,7 +292,7 @@ class Volume(VolumeFiles):
           `x.conflict-CHILD-DATE`, or deleted with `discard`.
         - `accept`: a child to fill from the others. It may be quarantined (a new, emptied or restored disk), or an
           empty replica beside a directory that already had files. This implies `verify`. It acts like the command's
-          `--accept --anyway`: it proceeds even if the other replicas lack changes that only the former disk has.
+          `accept --anyway`: it proceeds even if the other replicas lack changes that only the former disk has.
         - `join`: with `accept`, merge the files of a disk from another mirror into this one.
         - `progress(report)`: called with each object as soon as it is healed, and after each step with what is left.
           Some objects get their paths only at the end. An exception from it aborts the heal.

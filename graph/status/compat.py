@@ -1,6 +1,6 @@
-"""Adapters for plugins and peers that report their state as text only.
+"""Adapters for plugins and peers that report their state as text only, and for servers with older commands.
 
-Their text becomes problems with the code `UNKNOWN`. It is shown as it is, and never searched for commands.
+Such text becomes problems with the code `UNKNOWN`. It is shown as it is, and never searched for commands.
 """
 
 from __future__ import annotations
@@ -9,10 +9,22 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from ..translator import State, Translator
-from .problems import FLAGS, Code, Impact, Problem, Remedy
+from .problems import FLAGS, SPEC, Code, Impact, Problem, Remedy
 
 POOL_TYPES = ("cluster/unify", "Unify")
 """The type names of the only pool that a peer without `is_pool` can have. Its last child is the namespace."""
+
+CLI_VERSION = 1
+"""The version of this release's set of commands. In version 0, those of `HEAL_FLAGS` are flags of `heal`."""
+HEAL_FLAGS = {"scrub": "--verify"} | {name: f"--{name}" for name in ("accept", "forget", "adopt", "versions", "lost")}
+
+
+def with_heal_flags(argv: tuple[str, ...]) -> tuple[str, ...]:
+    """Spell a command on `SPEC` for a server of CLI version 0. Any other command is returned as it is."""
+    if SPEC not in argv[2:] or argv[1] not in HEAL_FLAGS:
+        return argv
+    at = argv.index(SPEC, 2)
+    return (argv[0], "heal", HEAL_FLAGS[argv[1]], *argv[at + 1 :], *argv[2:at], SPEC)
 
 
 def problems_from_hooks(node: Translator) -> Iterator[Problem]:

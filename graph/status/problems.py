@@ -97,7 +97,7 @@ class Remedy:
     purpose: str
     """With a command, the words before `, run:`, such as `if b is lost for good`. Without one, what to do."""
     argv: tuple[str, ...] = ()
-    """The command, unquoted, or nothing if there is none: `("volgraph", "heal", "--accept", "b", SPEC)`."""
+    """The command, unquoted, or nothing if there is none: `("volgraph", "accept", SPEC, "b")`."""
     host: str = ""
     """The host to run it on, if not the one that reports the problem."""
     urgent: bool = False

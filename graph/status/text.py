@@ -79,7 +79,7 @@ class SpecWords:
     options: Sequence[str] = ()
 
     def command(self, command: str, *words: str, path: str = "", after: str = "") -> str:
-        """Return a command line such as `volgraph heal --accept b photos.vol`.
+        """Return a command line such as `volgraph accept photos.vol b`.
 
         With `path`, the spec becomes `photos.vol:/path`. `after` is an argument that follows the spec. Secret
         parameters are redacted.
@@ -152,7 +152,7 @@ def _encoded(text: str) -> bytes:
 
 
 def advice(remedy: Remedy, spec: SpecWords = UNNAMED) -> str:
-    """Word a remedy: `if it is new, run: volgraph heal --accept b mirror.vol`."""
+    """Word a remedy: `if it is new, run: volgraph accept mirror.vol b`."""
     parts = [spec.fill(remedy.purpose)]
     if remedy.argv:
         parts.append(f"run{f' on {remedy.host}' if remedy.host else ''}: {spec.line(remedy.argv)}")

@@ -115,6 +115,8 @@ class NodeStatus:
     problems: tuple[Problem, ...] = ()
     lag: Lag | None = None
     placement: Placement | None = None
+    cli_version: int = 0
+    """In the top node of a served volume, the `CLI_VERSION` of its server, which decides how hints are spelled."""
 
     def __repr__(self) -> str:
         """Return a short form for notebooks: `<mirror up: a up, b down>`."""
@@ -331,6 +333,7 @@ def node_from_json(value: object) -> NodeStatus:
         server=fields.get("server", str, ""),
         standbys=fields.all("standbys", str),
         spec=fields.all("spec", str),
+        cli_version=fields.count("cli_version") or 0,
         is_pool=fields.get("is_pool", bool, False),
         namespace=fields.get("namespace", str, ""),
         problems=tuple(map(problem_from_json, fields.all("problems", dict))),

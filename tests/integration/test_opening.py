@@ -2,6 +2,7 @@
 
 import errno
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -266,7 +267,7 @@ async def test_a_copy_that_is_kept_out_is_named_when_the_volume_is_opened(
 
     (record,) = caplog.records
     assert record.message.startswith("mirror works without b: ")
-    assert "heal --accept b" in record.message
+    assert re.search(r"volgraph accept \S+ b\b", record.message)
 
 
 @pytest.mark.parametrize(("names", "codes"), [("a", ["offline", "may-have-files"]), ("ac", ["offline"])])

@@ -277,7 +277,7 @@ def test_a_btrfs_subvolume_inside_a_replica_is_skipped() -> None:
         subprocess.run(["btrfs", "subvolume", "create", "a/.snapshots"], check=True, capture_output=True)
         Path("a/f").write_bytes(b"x")
         spec = write_spec()
-        status, output = command("heal", "--accept", "b", spec)
+        status, output = command("accept", spec, "b")
         assert (status, Path("b/f").exists()) == (0, True), output
         assert ".snapshots is skipped on a" in output
         assert command("ls", f"{spec}:/") == (0, ".snapshots\nf\n")
@@ -312,7 +312,7 @@ def test_a_new_replica_is_filled_from_a_brick_with_a_mount_inside() -> None:
     shutil.rmtree("b")
     os.mkdir("b")
     with file_system("a/.snapshots", "tmpfs"):
-        status, output = command("heal", "--accept", "b", spec)
+        status, output = command("accept", spec, "b")
     assert (status, sorted(os.listdir("b"))) == (0, [".glusterfs", "f"]), output
 
 
@@ -357,7 +357,7 @@ def test_a_mount_inside_a_pool_disk_is_skipped() -> None:
     spec = write_spec(POOL)
     Path("a/f").write_bytes(b"x")
     with file_system("a/.snapshots", "tmpfs"):
-        status, output = command("heal", "--adopt", spec)
+        status, output = command("adopt", spec)
         assert status == 0, output
         assert "skipped      /.snapshots  on a  (it is a mount point" in output
         with volgraph.open_sync(spec) as vol:

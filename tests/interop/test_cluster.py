@@ -410,7 +410,7 @@ def test_a_mirror_of_a_volume_and_a_local_directory_has_no_false_conflicts(clust
     with volgraph.open_sync(volume.url) as vol:
         vol.mkdir("/from before")
         vol.write_bytes("/from before/file", b"old" * 100_000)
-    assert main(["heal", "--accept", "local", f"{tmp_path}/both.vol"]) == 0
+    assert main(["accept", f"{tmp_path}/both.vol", "local"]) == 0
     with volgraph.open_sync(f"{tmp_path}/both.vol") as vol:
         vol.write_bytes("/new", b"new" * 100_000)
         report = vol.heal(verify=True)

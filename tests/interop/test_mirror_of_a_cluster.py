@@ -92,7 +92,7 @@ def test_a_lost_name_that_is_made_again_takes_nothing_from_the_local_disk(hybrid
         vol.write_bytes(name, b"new")
 
     for _ in range(2):
-        main(["heal", "--verify", hybrid.spec])
+        main(["scrub", hybrid.spec])
         assert name.encode() in {file.read_bytes() for file in hybrid.local.glob("f*")}
     assert b"new" in hybrid.contents()
 

@@ -323,7 +323,7 @@ def test_a_file_in_conflict_is_an_error_until_a_person_decides(folder: Path) -> 
         ]
         assert subprocess.run(["mv", "-n", path, mount.path / "moved"]).returncode == 0
         assert os.listdir(mount.path) == ["moved"]
-        assert volgraph("heal", "--resolve", "source=a", mount.spec).returncode == 0
+        assert volgraph("resolve", mount.spec, "source=a").returncode == 0
         assert (mount.path / "moved").read_text() == "an edit"
 
 

@@ -118,7 +118,7 @@ def mount(stack: str, tmp_path: Path) -> Iterator[Mounted]:
     with stack_mounted(stack, tmp_path) as running:
         yield running
         assert running.end() == 0
-        healed = volgraph("heal", "--verify", running.spec)
+        healed = volgraph("scrub", running.spec)
         assert healed.returncode == 0, healed.stdout + healed.stderr
         assert differences(filecmp.dircmp(running.folder / "a", running.folder / "b", ignore=[".glusterfs"])) == []
 

@@ -86,5 +86,5 @@ def test_the_advice_for_a_hanging_or_lost_brick_is_a_command_of_the_cluster(clus
     finally:
         os.kill(pid, signal.SIGCONT)
     volume.kill_brick(0)
-    assert main(["heal", "--forget", "advised-client-0", volume.url]) == 1
+    assert main(["forget", volume.url, "advised-client-0"]) == 1
     assert f"gluster volume replace-brick advised {cluster.host}:{volume.bricks[0]} " in capsys.readouterr().err

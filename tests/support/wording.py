@@ -183,7 +183,7 @@ def blank_disk_in_a_mirror(terminal):
     terminal.show("status m.vol")
     terminal.show("ls m.vol")
     terminal.show("heal m.vol")
-    terminal.show("heal --accept b m.vol")
+    terminal.show("accept m.vol b")
 
 
 @situation
@@ -213,9 +213,9 @@ def replica_left_out_of_the_spec(terminal):
 @situation
 def forgetting_a_replica(terminal):
     used_mirror(terminal)
-    terminal.show("heal --forget b m.vol")
+    terminal.show("forget m.vol b")
     os.rename("b", "dead")
-    terminal.show("heal --forget b m.vol")
+    terminal.show("forget m.vol b")
     terminal.show("status m.vol")
 
 
@@ -226,8 +226,8 @@ def conflict(terminal):
     write_without(terminal, "a", "written on b, later")
     terminal.show("status m.vol")
     terminal.show("heal m.vol")
-    terminal.quietly("heal --resolve source=b m.vol")
-    terminal.show("heal --versions m.vol")
+    terminal.quietly("resolve m.vol source=b")
+    terminal.show("versions m.vol")
 
 
 # --- pools and servers ------------------------------------------------------------------------------------------------

@@ -19,6 +19,7 @@ from volgraph.graph.healing import HealProgress
 from volgraph.graph.placement import misplacements
 from volgraph.graph.render import Strokes
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, SpecWords
+from volgraph.graph.status.compat import with_heal_flags
 from volgraph.graph.status.diagnosis import remedies_in
 from volgraph.graph.status.probe import with_problems
 from volgraph.graph.status.problems import FLAGS, STALE_READS
@@ -270,9 +271,9 @@ def _run(purpose: str, *words: str) -> Remedy:
 
 
 BALANCE = _run("to move files off full disks", "balance")
-VERIFY = _run("to compare all files", "heal", "--verify")
+VERIFY = Remedy.run("to compare all files", "scrub")
 LIST_CONFLICTS = _run("to list the versions and choose one", "heal", "--info")
-LIST_CONFLICT_COPIES = _run("to review them", "heal", "--versions")
+LIST_CONFLICT_COPIES = Remedy.run("to review them", "versions")
 """A conflict copy may be newer than its file, so the command that discards them all is shown only after the list."""
 FREE_SPACE = Remedy("to free space by deleting a file", ("volgraph", "rm", f"{SPEC}:/PATH"))
 """Deleting a file on the brick frees nothing, as `.glusterfs` holds a second link."""
@@ -364,7 +365,7 @@ def _last_resorts(mirror: NodeStatus, replica: NodeStatus) -> Iterator[Remedy]:
     codes, name = {cause.code for cause in _causes(replica)}, replica.name
     if Code.UNREACHABLE in codes and any(child.is_active for child in mirror.children):
         lost = f"only if the server of {name} is lost for good (afterwards, remove {name} from {SPEC})"
-        yield _run(lost, "heal", "--forget", name)
+        yield Remedy.run(lost, "forget", name)
     if replica.has(Code.READ_ONLY):  # a mirror does not use such a disk, but it may be the last one
         argv = ("volgraph", "cp", "-r", "--copy", name, f"{SPEC}:/", "DIRECTORY")
         yield Remedy(f"to save the files of {name} while its disk is read-only", argv)
@@ -411,7 +412,7 @@ def offline(cluster: NodeStatus, child: NodeStatus) -> Problem:
     elif cluster.is_mirror:
         remedies += (_run(f"when {name} is back", "heal"),)
     if cluster.is_mirror and Code.BLANK in codes:
-        remedies += (_run(f"if {name} has a new disk, to fill it from the others", "heal", "--accept", name),)
+        remedies += (Remedy.run(f"if {name} has a new disk, to fill it from the others", "accept", name),)
     since = "" if child.away_since is None else f" since {moment(child.away_since)}"
     return Problem(Code.OFFLINE, name, f"{_title(cluster, child)} is offline{since}{_because(child)}", remedies)
 
@@ -527,8 +528,9 @@ def _behind_server(client: NodeStatus, served: NodeStatus) -> Iterator[Problem]:
 
 def _from_server(client: NodeStatus, served: NodeStatus, problem: Problem) -> Problem:
     """Return a problem of a served volume as the client's operator must see it."""
+    here = {argv: each.argv for each in _THROUGH_CLIENT for argv in (each.argv, with_heal_flags(each.argv))}
     remedies = tuple(
-        remedy if any(remedy.argv == each.argv for each in _THROUGH_CLIENT) else on_server(client, served, remedy)
+        attrs.evolve(remedy, argv=here[remedy.argv]) if remedy.argv in here else on_server(client, served, remedy)
         for remedy in problem.remedies
     )
     return attrs.evolve(problem, message=_server_spec(served).fill(problem.message), remedies=remedies)
@@ -537,6 +539,8 @@ def _from_server(client: NodeStatus, served: NodeStatus, problem: Problem) -> Pr
 def on_server(client: NodeStatus, served: NodeStatus, remedy: Remedy) -> Remedy:
     """Return a remedy for the machine that `client` is connected to, with the spec that is served there."""
     host = remedy.host or client.server.rpartition(":")[0] or f"the server of {client.name}"
+    if not served.cli_version:
+        remedy = attrs.evolve(remedy, argv=with_heal_flags(remedy.argv))
     return attrs.evolve(_server_spec(served).resolve(remedy), host=host)
 
 

@@ -11,7 +11,7 @@ from volgraph.graph.admin import Following, LocalDisk, Membership, Remaining, fi
 from volgraph.graph.healing import HealReport
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.probe import query
 from volgraph.graph.status.tree import nodes_of, with_served
 
@@ -56,7 +56,7 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
             return HealReport()
     parents = _parents_of(graph, name)
     if not parents:
-        await _refuse_if_behind_server(graph, name, "--accept")
+        await _refuse_if_behind_server(graph, name, "accept")
         raise _unknown(name, _children(graph))
     for cluster in () if anyway else parents:
         await cluster.check_accept(name)
@@ -91,7 +91,7 @@ async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
     known = {node: await cluster.known_members() for node, cluster in clusters.items()}
     owners = [node for node in clusters if name in known[node]]
     if not owners:
-        await _refuse_if_behind_server(graph, name, "--forget")
+        await _refuse_if_behind_server(graph, name, "forget")
         raise _unknown(name, set[str]().union(*known.values()))
     # A pool also remembers a disk that has since become a replica of a mirror. Only one of them is meant.
     chosen = _former_parents(graph, name) or [clusters[node] for node in mirrors_in(owners) or owners]
@@ -104,14 +104,14 @@ async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
     return left
 
 
-async def _refuse_if_behind_server(graph: Graph, name: str, option: str) -> None:
+async def _refuse_if_behind_server(graph: Graph, name: str, command: str) -> None:
     """Raise EINVAL, with the command to run instead, if `name` is a replica behind a server."""
     steps = []
     for client in with_served(await query(graph.top)):
         served = client.behind
         for cluster in nodes_of(served) if served else ():
             if served and len(cluster.children) > 1 and any(child.name == name for child in cluster.children):
-                decide = Remedy(f"for {name} of {cluster.name}", ("volgraph", "heal", option, name, SPEC))
+                decide = Remedy.run(f"for {name} of {cluster.name}", command, name)
                 steps.append(on_server(client, served, decide))
     if steps:
         raise refusal(errno.EINVAL, f"'{name}' is behind a server, and only that server's spec can decide this", *steps)

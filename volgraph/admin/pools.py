@@ -30,7 +30,7 @@ from ..vfs.resolver import as_bytes, components
 
 THROUGH_MIRROR = (
     Remedy("to restore lost files from the mirror's other replicas, run volgraph heal with the mirror's spec"),
-    Remedy("only after that, to give up the rest, run volgraph heal --lost --discard with the mirror's spec"),
+    Remedy("only after that, to give up the rest, run volgraph lost --discard with the mirror's spec"),
 )
 
 
@@ -70,7 +70,7 @@ async def check(
     for node, pool in pools.items() if discard and not anyway else ():
         if await _is_remote_replica(node, pools) and _has_lost(await pool.check(below, change=False)):
             fact = f"nothing is removed: {node.name} belongs to a mirror, whose other replicas may have the lost files"
-            command = ("volgraph", "heal", "--lost", "--discard", "--anyway", _spec_at(below))
+            command = ("volgraph", "lost", "--discard", "--anyway", _spec_at(below))
             raise refusal(errno.EBUSY, fact, *THROUGH_MIRROR, Remedy("only if that mirror no longer exists", command))
     found = list[Finding]()
     for node, pool in pools.items():
@@ -90,7 +90,7 @@ async def _is_remote_replica(node: Translator, pools: Mapping[Translator, Checka
 async def _lost_behind_servers(graph: Graph, below: bytes, discard: bool, reported: Collection[bytes]) -> list[Finding]:
     mirrors = find_all((node for node in graph.nodes if node.state is State.UP), Replicating).values()
     found = [each for mirror in mirrors for each in await mirror.lost_behind_servers(below, discard)]
-    command = ("volgraph", "heal", "--lost", "--discard", _spec_at(below))
+    command = ("volgraph", "lost", "--discard", _spec_at(below))
     give_up = Remedy(
         "if neither the disk nor an off-site copy brings them back, to give up the files that no replica has", command
     )

@@ -367,7 +367,7 @@ async def _run_job(args: argparse.Namespace, job: HealJob) -> int:
         print(line)
     if not job.info and (count := count_conflict_copies_among(report.healed)):
         print(f"{count:,} saved as {'a conflict copy' if count == 1 else 'conflict copies'}")
-        print_hints(words, run_heal("to list all conflict copies", "--versions"))
+        print_hints(words, Remedy.run("to list all conflict copies", "versions"))
     for line in lines(*obstacles(report, offline), spec=words):
         print(line)
     for line in missing_lines(missing, words):
@@ -393,7 +393,9 @@ async def _accepted(args: argparse.Namespace, job: HealJob, name: str) -> tuple[
                 return await admin.accept(name, job.join, job.anyway), old
         except OSError as error:
             remedies = remedies_of(error)
-            if any("--forget" in each.argv for each in remedies) and (last_change := await _stale_warning(admin)):
+            if any({"forget", "--forget"} & set(each.argv) for each in remedies) and (
+                last_change := await _stale_warning(admin)
+            ):
                 error.strerror = f"{error.strerror}; {last_change}"
             elif error.errno == errno.ENOTCONN and not remedies:  # a replica went offline midway
                 with_remedies(error, [Remedy("when it is back, repeat this command")])
@@ -419,7 +421,7 @@ def _with_resume_hint(args: argparse.Namespace, job: HealJob) -> Iterator[None]:
         yield
     except anyio.get_cancelled_exc_class():
         if job.accept:
-            resume = run_heal("to resume", "--accept", job.accept)
+            resume = Remedy.run("to resume", "accept", job.accept)
             spec = SpecWords(job.where.spec, spec_options_of(args))
             report_problem(f"interrupted: {job.accept} is still incomplete", [spec.resolve(resume)])
         raise
@@ -528,7 +530,7 @@ async def _forget(args: argparse.Namespace, where: VolumePath, name: str) -> int
         spec,
         *[remove] * (name in replicas),
         *[run_heal("if only a part of a file is left, to see how to use it", "--info")] * any(left.incomplete.values()),
-        run_heal("if the disk is found again, to list what differs", "--accept", name),
+        Remedy.run("if the disk is found again, to list what differs", "accept", name),
     )
     return 0
 
@@ -544,8 +546,8 @@ def _refused(name: str, left: Remaining) -> OSError:
         errno.ENODATA,
         f"{name} is not forgotten: it may be the only complete replica,"
         f" as {' and '.join(others)} {'is' if len(others) == 1 else 'are'} {state}",
-        run_heal(f"bring {name} back; then", *(("--accept", others[0]) if left.empty else ())),
-        run_heal(f"only if {name} is lost for good", "--forget", name, "--anyway"),
+        Remedy.run(f"bring {name} back; then", *(("accept", others[0]) if left.empty else ("heal",))),
+        Remedy.run(f"only if {name} is lost for good", "forget", name, "--anyway"),
     )
 
 

@@ -246,7 +246,7 @@ def _conflict_lines(conflicts: Sequence[ConflictAt], spec: SpecWords, limit: flo
             continue
         widths = [max(map(len, words), default=0) for words in (about, about.values())]
         for copy, text in about.items():
-            command = spec.command("heal", "--resolve", f"source={copy}", path=path)
+            command = spec.command("resolve", after=f"source={copy}", path=path)
             yield f"    {printable(f'{copy:{widths[0]}}  {text:>{widths[1]}}').rstrip()}  {command}"
             if not group[0].conflict.metadata:
                 whole = ["-r"] if any(each.kind == "directory" for each in conflict.versions) else []
@@ -399,8 +399,8 @@ def found_lines(
         if each.kind == "empty":
             yield f"{each.kind:11}  {', '.join(each.children)}  (new, or not mounted?)"
             name = each.children[0] if len(each.children) == 1 else "NAME"
-            accept = run_heal("if it was not mounted, mount it; then", "--accept", name)
-            yield from hint_lines([accept, run_heal("after that", "--adopt")], spec)
+            accept = Remedy.run("if it was not mounted, mount it; then", "accept", name)
+            yield from hint_lines([accept, Remedy.run("after that", "adopt")], spec)
             continue
         if each.kind == "few":
             continue
@@ -415,16 +415,16 @@ def found_lines(
             yield from hint_lines(each.remedies, spec)
         if each.kind == "double":
             for child in each.children:
-                yield f"    {spec.command('heal', '--keep', child, path=at)}"
+                yield f"    {spec.command('resolve', path=at, after='keep=' + child)}"
     for kind, count in shown.items():
         if count > limit:
             yield f"{kind:11}  {count - int(limit):,} more; --list shows them all"
     if shown["double"]:
-        yield "warning: --keep removes the other versions of the file; copy those that you need from their disks first"
+        yield "warning: this removes the other versions of the file; copy those that you need from their disks first"
     if lost:
         yield from hints(_lost_remedies(lost, path, tree), spec)
     if any(each.kind == "stray" for each in found):
-        yield hint(run_heal("to add the stray files to the volume", "--adopt"), spec)
+        yield hint(Remedy.run("to add the stray files to the volume", "adopt"), spec)
     for few in (each.note for each in found if each.kind == "few"):
         yield f"{'1 file has' if few == '1' else f'{few} files have'} fewer replicas than the pattern asks for"
         yield hint(Remedy("to add them", ("volgraph", "balance", SPEC)), spec)
@@ -434,7 +434,7 @@ def _lost_remedies(lost: Sequence[Finding], path: str, tree: NodeStatus | None) 
     """Yield the ways to recover lost files, and last the way to give them up. A finding's own remedies end likewise."""
     count, own = len(lost), next((each.remedies for each in lost if each.remedies), ())
     if not all(each.children for each in lost):  # otherwise the pool is behind a server
-        yield run_heal("if a file was removed out of band or by fsck, its data may remain; without delay", "--adopt")
+        yield Remedy.run("if a file was removed out of band or by fsck, its data may remain; without delay", "adopt")
     yield from own[:-1]
     followers = [node.name for node in nodes_of(tree) if node.lag is not None] if tree else []
     for name in followers:
@@ -444,11 +444,11 @@ def _lost_remedies(lost: Sequence[Finding], path: str, tree: NodeStatus | None) 
     if own:
         yield own[-1]
     elif followers:
-        yield run_heal("only after that, to give up the files that are still lost", "--lost", "--discard", path=path)
+        yield Remedy.run("only after that, to give up the files that are still lost", "lost", "--discard", path=path)
     else:
         entries = "its entry" if count == 1 else f"these {count:,} entries"
         yield Remedy("to restore lost files from a backup, remove their entries first, or rsync skips them")
-        yield run_heal(f"if the disk does not come back, to remove {entries}", "--lost", "--discard", path=path)
+        yield Remedy.run(f"if the disk does not come back, to remove {entries}", "lost", "--discard", path=path)
 
 
 def is_left(found: Sequence[Finding]) -> bool:

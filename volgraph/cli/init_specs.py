@@ -160,7 +160,7 @@ class Specs:
     def pool(self, members: Sequence[Member]) -> str:
         idle = {"health-check-interval": "0"}
         disks = [self._attach(self.main, member, idle) for member in members]
-        comment = "The directory tree of the pool. If it is lost, `volgraph heal --adopt` rebuilds it."
+        comment = "The directory tree of the pool. If it is lost, `volgraph adopt` rebuilds it."
         namespace = self._brick(self.main, self.namespace, idle, comment)
         comment = "Each file is on one disk. With health-check-interval 0, idle disks can spin down."
         return self.main.add(comment, "pool", "cluster/unify", {"namespace": namespace}, *disks)

@@ -110,7 +110,7 @@ def _advice(
     counts = Counter(risk.of_many for risk in risks)
     at_risk = "".join(f", {count:,} of them {what}" for what, count in counts.items())
     purpose = f"to remove them all{at_risk}{', directories too' * bool(directories)}"
-    yield Remedy.run(purpose, "heal", "--versions", "--discard", path=where.path)
+    yield Remedy.run(purpose, "versions", "--discard", path=where.path)
 
 
 async def _free_name_for(volume: Volume, directory: str) -> str:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 # --- state events: volume down or up, replica quarantined -------------------------------------------------------------
 
 ACCEPTING_SECONDS = 1.0
-"""The delay before reporting a quarantine. A new disk is quarantined briefly during `heal --accept`."""
+"""The delay before reporting a quarantine. A new disk is quarantined briefly during `accept`."""
 
 
 async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[], object] = lambda: None) -> None:

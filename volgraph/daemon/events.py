@@ -75,7 +75,7 @@ def log_failing(mirror: str, path: str, reason: str) -> None:
 def log_quarantine(mirror: str, problem: Problem, spec: SpecWords, host: str = "") -> None:
     """Log a quarantine with its remedies, since only the operator can end it. `host` is where to run them."""
     remedies = [attrs.evolve(remedy, host=remedy.host or host) for remedy in problem.remedies]
-    # The event names the decision, such as `heal --accept b`, and not a plain `heal` or `status` that precedes it.
+    # The event names the decision, such as `accept SPEC b`, and not a plain `heal` or `status` that precedes it.
     commands = sorted((each.argv for each in remedies if each.argv), key=lambda argv: problem.node not in argv)
     log_event(
         logging.WARNING,
@@ -342,7 +342,7 @@ class HealReporter:
                 more = f" and {len(names) - NAMED:,} more" if len(names) > NAMED else ""
                 shown = ", ".join(names[:NAMED]) + more
                 fact = f"{mirror} has {shown}, which the volume does not list"
-                adopt = Remedy("to add them", ("volgraph", "heal", "--adopt", SPEC))
+                adopt = Remedy.run("to add them", "adopt")
                 paths = "\n".join(map(visible, names[:NAMED]))
                 self._ask_operator(fact, adopt, "strays", mirror=mirror, count=str(len(names)), paths=paths)
 

@@ -222,7 +222,7 @@ class StatusEvents:
             self._lost.remove(name)
             log_back(mirror, name)
         self._quarantined[name] = self._quarantined[name] + 1 if replica.is_up and replica.is_quarantined else 0
-        if self._quarantined[name] == 2:  # a new disk is quarantined briefly during `heal --accept`
+        if self._quarantined[name] == 2:  # a new disk is quarantined briefly during `accept`
             log_quarantine(mirror, replica.problems_of(Impact.QUARANTINED)[0], self.spec)
 
     def _log_heals(self, mirror: NodeStatus, replica: NodeStatus) -> None:

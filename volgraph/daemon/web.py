@@ -459,7 +459,7 @@ class HealthPage(logging.Handler):
         """Return a conflict as JSON, with the command that selects each version."""
 
         def command(copy: str) -> str:
-            return self._spec.command("heal", "--resolve", f"source={copy}", path=open.path)
+            return self._spec.command("resolve", after=f"source={copy}", path=open.path)
 
         return {
             "path": visible(open.path),

@@ -356,7 +356,7 @@ class Runner:
 
     async def _heal(self, volume: Volume, verify: bool) -> None:
         await anyio.sleep(REST_SECONDS)
-        self.activity = "heal --verify" if verify else "heal"
+        self.activity = "scrub" if verify else "heal"
         report = await volume.heal(verify=verify)
         if not report.clean:
             if any(item.code is HealCode.UNSUPPORTED for item in report.failed):

@@ -60,7 +60,7 @@ def quarantined(node: NodeStatus, code: str, *remedies: Remedy) -> NodeStatus:
 
 
 def accept(name: str) -> Remedy:
-    return Remedy("if you are sure", ("volgraph", "heal", "--accept", name, SPEC))
+    return Remedy("if you are sure", ("volgraph", "accept", SPEC, name))
 
 
 def judged(tree: NodeStatus) -> Health:
@@ -252,7 +252,7 @@ def test_the_first_words_of_each_verdict_are_stable(tree: NodeStatus, start: str
     ("code", "expected"),
     [
         (Code.UNKNOWN, [HEAL]),
-        (Code.BLANK, [HEAL, "volgraph heal --accept b m.vol"]),
+        (Code.BLANK, [HEAL, "volgraph accept m.vol b"]),
         (Code.REPLACED, [STATUS]),
         (Code.MISCONFIGURED, [STATUS]),
     ],
@@ -273,12 +273,12 @@ def test_a_forgotten_replica_is_accepted_and_neither_started_nor_healed() -> Non
     forgotten = quarantined(unreachable("b"), Code.FORGOTTEN, accept("b"))
 
     for state in ("up", "down"):
-        assert commands(judged(mirror(brick("a"), forgotten, state=state))) == ["volgraph heal --accept b m.vol"]
+        assert commands(judged(mirror(brick("a"), forgotten, state=state))) == ["volgraph accept m.vol b"]
 
 
 def test_a_mirror_without_quorum_offers_to_forget_a_dead_server_only_if_a_replica_is_active() -> None:
     down = mirror(brick("a"), unreachable("b"), unreachable("c"), state="down")
-    forget = [f"volgraph heal --forget {name} m.vol" for name in "bc"]
+    forget = [f"volgraph forget m.vol {name}" for name in "bc"]
 
     assert commands(judged(down)) == ["volgraph serve SPEC", *forget]
     assert commands(judged(mirror(*down.children[1:], state="down"))) == ["volgraph serve SPEC"]
@@ -327,8 +327,8 @@ def test_commands_are_quoted_for_a_shell() -> None:
     health = judge(mirror(brick("a", Code.SUSPECT), quarantined(brick("b"), Code.BLANK, accept("b"))), ODD_SPEC)
 
     assert [shlex.split(line) for line in commands(health)] == [
-        ["volgraph", "heal", "--set", "dir=/mnt/it's", "--accept", "b", "my photos.vol"],
-        ["volgraph", "heal", "--set", "dir=/mnt/it's", "--verify", "my photos.vol"],
+        ["volgraph", "accept", "--set", "dir=/mnt/it's", "my photos.vol", "b"],
+        ["volgraph", "scrub", "--set", "dir=/mnt/it's", "my photos.vol"],
     ]
 
 
@@ -363,10 +363,12 @@ def test_a_read_only_disk_behind_a_server_is_remounted_there_before_a_heal() -> 
 
 
 def test_a_decision_behind_a_server_names_the_spec_of_that_server() -> None:
-    served = mirror(brick("a", misses=1), quarantined(brick("b"), Code.BLANK, accept("b")), spec=("/etc/nas.vol",))
+    served = mirror(
+        brick("a", misses=1), quarantined(brick("b"), Code.BLANK, accept("b")), spec=("/etc/nas.vol",), cli_version=1
+    )
 
     assert [(each.line, each.host) for each in judged(brick("far", behind=served, server="nas:1")).commands] == [
-        *((HEAL, ""), ("volgraph heal --accept b /etc/nas.vol", "nas"))
+        *((HEAL, ""), ("volgraph accept /etc/nas.vol b", "nas"))
     ]
 
 
@@ -443,7 +445,7 @@ def test_the_text_fields_repeat_the_problems() -> None:
 
     assert a.health == ("read-only", "misses 2")
     assert a.way_back.endswith("mount -o remount,rw '/mnt/my disk'")
-    assert b.kept_out.endswith("volgraph heal --accept b SPEC")
+    assert b.kept_out.endswith("volgraph accept SPEC b")
     assert c.way_back.endswith("volgraph serve SPEC")
     assert [b.kept_out in entry for entry in top.health] == [True]
 

@@ -53,7 +53,7 @@ def test_keygen_overwrites_nothing(key, tmp_path, name):
     assert (key.read_bytes(), sorted(os.listdir(tmp_path))) == before
 
 
-@pytest.mark.parametrize("words", [("ls", "c.vol:/"), ("heal", "--verify", "c.vol"), ("status", "c.vol")])
+@pytest.mark.parametrize("words", [("ls", "c.vol:/"), ("scrub", "c.vol"), ("status", "c.vol")])
 def test_a_wrong_key_is_named(key, tmp_path, words):
     assert command("mkdir", "c.vol:/d", cwd=tmp_path).returncode == 0
     key.write_text("22" * 32)

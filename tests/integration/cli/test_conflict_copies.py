@@ -90,7 +90,7 @@ async def test_a_healthy_volume_says_that_a_version_waits_and_what_to_type(disks
         health = await vol.health("m.vol")
 
     assert (health.verdict, health.sentence) == ("healthy", f"healthy; {WAITS}")
-    assert [each.line for each in health.commands] == ["volgraph heal --versions m.vol"], "the list comes first"
+    assert [each.line for each in health.commands] == ["volgraph versions m.vol"], "the list comes first"
     assert node_from_json(node_as_json(health.tree)).versions == 1
 
 
@@ -272,7 +272,7 @@ def test_a_client_decides_about_versions_that_the_mirror_of_its_server_has_kept(
     health = judge(NodeStatus("far", "protocol/client", "up", behind=served), SpecWords("far.vol"))
 
     assert health.sentence == f"healthy; {WAITS}"
-    assert health.commands[0].line == "volgraph heal --versions far.vol"
+    assert health.commands[0].line == "volgraph versions far.vol"
 
 
 @pytest.mark.parametrize(

@@ -110,7 +110,7 @@ def test_a_person_decides_and_gets_the_whole_version(
     assert main([*to_read, str(tmp_path / "read")]) == 0
     assert held(tmp_path / "read") == versions["a"]
 
-    assert main(["heal", "--resolve", f"source={winner}", f"{spec}:/{name}"]) == 0
+    assert main(["resolve", f"{spec}:/{name}", f"source={winner}"]) == 0
     assert main(["heal", spec]) == 0
     lost = b"tuesday" if winner == "a" else b"monday"
     for disk in "ab":
@@ -126,7 +126,7 @@ def test_the_newest_file_is_chosen_though_the_other_one_has_replaced_it(spec, al
     with alone("b") as vol:
         write_file(vol, b"tuesday")
 
-    assert main(["heal", "--resolve", "newest", "--discard", f"{spec}:/file"]) == 0
+    assert main(["resolve", "--discard", f"{spec}:/file", "newest"]) == 0
 
     assert [held(each) for disk in "ab" for each in (tmp_path / disk).glob("file*")] == [b"tuesday"] * 2
 
@@ -210,7 +210,7 @@ def test_a_folder_wins_whole_against_one_that_was_moved_to_its_name(spec, alone)
     with alone("b") as vol:
         add_part(vol, b"tuesday")
 
-    assert main(["heal", "--resolve", "source=b", f"{spec}:/table"]) == 0
+    assert main(["resolve", f"{spec}:/table", "source=b"]) == 0
 
     assert files_of(spec) == before | {"/table/part/2": b"tuesday"}
 
@@ -223,9 +223,9 @@ def test_a_file_of_the_winner_is_not_discarded_with_the_folder_into_which_it_was
     with alone("b") as vol:
         vol.rename("/file", "/table/part/file")
 
-    assert (main(["heal", spec]), main(["heal", "--versions", spec])) == (1, 0)
+    assert (main(["heal", spec]), main(["versions", spec])) == (1, 0)
     assert main(["heal", "--resolve", "source=a", *at_once, f"{spec}:/table"]) == 0
-    assert main(["heal", "--versions", "--discard", spec]) == 0
+    assert main(["versions", "--discard", spec]) == 0
 
     assert files_of(spec) == {"/file": b"monday", "/table/all": b"monday"}
 
@@ -241,7 +241,7 @@ def test_each_printed_command_works_though_its_path_waits_for_another_decision(s
         vol.write_bytes("/notes/one", b"tuesday")
         vol.rename("/notes", "/table/notes")
     main(["heal", spec])
-    commands = re.findall(r"volgraph (heal --resolve source=a .*)", capsys.readouterr().out)
+    commands = re.findall(r"volgraph (resolve .* source=a)", capsys.readouterr().out)
 
     assert [main(shlex.split(command)) for command in commands] == [0, 0]
 
@@ -289,12 +289,12 @@ def test_a_decision_is_about_its_path_and_no_neighbour(spec, alone, capsys, firs
             replace_table(vol, day)
 
     assert main(["heal", spec]) == 1
-    assert main(["heal", "--resolve", "source=a", f"{spec}:/{first}"]) == 0
+    assert main(["resolve", f"{spec}:/{first}", "source=a"]) == 0
     capsys.readouterr()
     assert main(["heal", "--info", spec]) == 1
     assert set(re.findall(r"conflict +/(\w+)", capsys.readouterr().out)) == {"log", "file", "table"} - {first}
 
-    assert main(["heal", "--resolve", "source=b", spec]) == main(["heal", "--versions", "--discard", spec]) == 0
+    assert main(["resolve", spec, "source=b"]) == main(["versions", "--discard", spec]) == 0
     paths = {"log": "/log", "file": "/file", "table": "/table/all"}
     assert files_of(spec) == {path: b"monday" if name == first else b"tuesday" for name, path in paths.items()}
 
@@ -318,7 +318,7 @@ def test_a_decision_that_finds_no_room_names_the_disk_and_is_typed_again(spec, a
     for disk, day in (("a", b"monday"), ("b", b"tuesday")):
         with alone(disk) as vol:
             write_file(vol, day)
-    resolve = ["heal", "--resolve", "source=a", f"{spec}:/file"]
+    resolve = ["resolve", f"{spec}:/file", "source=a"]
 
     with monkeypatch.context() as patch:
         patch.setattr(conflict_copies, "copy_sparse", full)

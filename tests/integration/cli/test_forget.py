@@ -1,4 +1,4 @@
-"""heal --forget looks at what is left before a copy is given up, also where a program has the mirror open."""
+"""forget looks at what is left before a copy is given up, also where a program has the mirror open."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def test_a_program_knows_that_a_copy_misses_something_though_nothing_of_it
 
         assert left.incomplete == {"b1": []}
         health = await health_of(bench.graph, "m.vol")
-        assert [each.line for each in health.commands] == ["volgraph status m.vol", "volgraph heal --forget b0 m.vol"]
+        assert [each.line for each in health.commands] == ["volgraph status m.vol", "volgraph forget m.vol b0"]
 
 
 async def test_a_mirror_below_its_quorum_is_looked_at_too() -> None:
@@ -86,7 +86,7 @@ async def test_a_new_disk_is_not_filled_by_mistake_from_a_copy_that_is_known_to_
         with bench.without(0):
             bench.bricks[0].store = disks(1)[0]
         bench.switches[1].turn(True)
-        with pytest.raises(OSError, match="--accept b0 --anyway") as refusal:
+        with pytest.raises(OSError, match="accept --anyway SPEC b0") as refusal:
             await admin_of(bench.graph).accept("b0", anyway=False)
 
         assert (refusal.value.errno, afr_of(bench).state) == (errno.ENODATA, State.DOWN)

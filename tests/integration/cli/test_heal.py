@@ -48,7 +48,7 @@ def state(folder: Path) -> dict[str, tuple[int, int]]:
 
 def test_info_changes_nothing_and_heals_nothing(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"text": "first", "a/d/x": "on a", "b/d/x": "another on b", "a/e/x": "a file", "b/e/x/y": "not one"})
-    assert run("heal", "--verify", "m.vol")[0] == 1
+    assert run("scrub", "m.vol")[0] == 1
     (tmp_path / "b").rename(tmp_path / "away")
     assert run("cp", "text", "m.vol:/missed")[0] == 0
     (tmp_path / "away").rename(tmp_path / "b")
@@ -67,8 +67,8 @@ def test_info_changes_nothing_and_heals_nothing(run: Runner, tmp_path: Path) -> 
 @pytest.mark.parametrize("name", ['it\'s $HOME; "x"', "two\nlines \\ `id`", "ümlaut", "-r"])
 def test_the_commands_that_are_printed_can_be_typed_as_they_are(run: Runner, tmp_path: Path, name: str) -> None:
     put(tmp_path, {f"a/photos/{name}": "on a", f"b/photos/{name}": "another on b"})
-    _, out, _ = run("heal", "--verify", "m.vol")
-    (keep_a, keep_b) = re.findall(r"^    [ab] .*?(volgraph heal .*)$", out, re.MULTILINE)
+    _, out, _ = run("scrub", "m.vol")
+    (keep_a, keep_b) = re.findall(r"^    [ab] .*?(volgraph resolve .*)$", out, re.MULTILINE)
     (read_a,) = printed_commands(out)
     shell(read_a, tmp_path)
     shell(keep_b, tmp_path)
@@ -86,7 +86,7 @@ def test_attributes_that_differ_alike_in_one_directory_are_one_line(run: Runner,
         path.chmod(0o600)
     for path in [*(tmp_path / "b/photos").glob("[0-9]"), tmp_path / "b/z/one"]:
         path.chmod(0o644)
-    verified = run("heal", "--verify", "m.vol")[1]
+    verified = run("scrub", "m.vol")[1]
     _, out, _ = run("heal", "--info", "m.vol")
     conflicts = [line.split(maxsplit=1)[1] for line in out.splitlines() if line.startswith("conflict")]
 
@@ -97,7 +97,7 @@ def test_attributes_that_differ_alike_in_one_directory_are_one_line(run: Runner,
     ]
     assert [line for line in out.splitlines()[:-1] if line not in verified] == []
     assert out.splitlines()[-1] == "0 healed, 0 pending, 5 in conflict, 0 failed"
-    assert run("heal", "--resolve", "source=b", "m.vol:/photos/x")[0] == 0
+    assert run("resolve", "m.vol:/photos/x", "source=b")[0] == 0
     assert (tmp_path / "a/photos/x/y").read_text() == "in a directory"
 
 
@@ -109,23 +109,23 @@ def test_what_differs_in_extended_attributes_or_at_the_top_is_ended_by_the_print
     os.setxattr(tmp_path / "a/d/x", "user.colour", b"red")
     (tmp_path / "a").chmod(0o700)
     (tmp_path / "b").chmod(0o755)
-    verified = run("heal", "--verify", "m.vol")[1]
+    verified = run("scrub", "m.vol")[1]
     assert "conflict     /  (its mode is 700 on a, 755 on b)\n" in verified
     assert "conflict     /d/x  (user.colour differ on a and b)\n" in verified
     assert run("heal", "--info", "m.vol")[1] == verified
     assert "2 conflicts" in run("status", "m.vol")[1]
 
     for path in ("/d/x", "/"):
-        assert f"volgraph heal --set dir={tmp_path} --resolve source=a m.vol:{path}\n" in verified
-        assert run("heal", "--resolve", "source=a", f"m.vol:{path}")[0] == 0
-    assert run("heal", "--verify", "m.vol")[:2] == (0, "0 healed, 0 pending, 0 in conflict, 0 failed\n")
+        assert f"volgraph resolve --set dir={tmp_path} m.vol:{path} source=a\n" in verified
+        assert run("resolve", f"m.vol:{path}", "source=a")[0] == 0
+    assert run("scrub", "m.vol")[:2] == (0, "0 healed, 0 pending, 0 in conflict, 0 failed\n")
     assert os.getxattr(tmp_path / "b/d/x", "user.colour") == b"red"
 
 
 def test_each_name_in_conflict_is_listed(run: Runner, tmp_path: Path) -> None:
     names = [f"/photos/{number}" for number in range(7)]
     put(tmp_path, {f"{copy}{name}": f"on {copy}" for copy in "ab" for name in names})
-    _, out, _ = run("heal", "--verify", "m.vol")
+    _, out, _ = run("scrub", "m.vol")
 
     assert [line.strip() for line in out.splitlines() if line.startswith("    /photos/")] == names
 
@@ -155,7 +155,7 @@ def test_what_comes_back_from_an_old_disk_is_listed(run: Runner, tmp_path: Path)
     run("cp", "z", "m.vol:/")
     shutil.rmtree(tmp_path / "b")
     (tmp_path / "backup").rename(tmp_path / "b")
-    _, out, _ = run("heal", "--accept", "b", "m.vol")
+    _, out, _ = run("accept", "m.vol", "b")
 
     back = [line.removeprefix("came back").strip() for line in out.splitlines() if line.startswith("came back")]
     assert back == ["/trip  from b", "/trip/x  from b", "/y  from b"]
@@ -169,7 +169,7 @@ def test_many_names_that_come_back_are_counted_by_folder(run: Runner, tmp_path: 
     run("rm", *(f"m.vol:/trip/{name}" for name in names))
     shutil.rmtree(tmp_path / "b")
     (tmp_path / "backup").rename(tmp_path / "b")
-    _, out, _ = run("heal", "--accept", "b", "m.vol")
+    _, out, _ = run("accept", "m.vol", "b")
 
     back = [line.removeprefix("came back").strip() for line in out.splitlines() if line.startswith("came back")]
     assert back == [*(f"/trip/{name}  from b" for name in names[:20]), "3 more in /trip  from b"]
@@ -188,9 +188,9 @@ def test_versions_that_were_kept_are_listed_and_removed(run: Runner, tmp_path: P
 
     status, out, _ = run("heal", "m.vol")
     assert status == 0
-    assert ["--versions" in command for command in printed_commands(out)] == [True]
-    assert run("heal", "--versions", "m.vol:/tree/x")[1].splitlines()[1] == "1 kept"
-    status, out, _ = run("heal", "--versions", "m.vol:/tree")
+    assert ["versions" in command for command in printed_commands(out)] == [True]
+    assert run("versions", "m.vol:/tree/x")[1].splitlines()[1] == "1 kept"
+    status, out, _ = run("versions", "m.vol:/tree")
     one, two, count, *_ = out.splitlines()
     take_one, remove_one, remove_all = printed_commands(out)
     assert (status, count) == (0, "2 kept")
@@ -202,7 +202,7 @@ def test_versions_that_were_kept_are_listed_and_removed(run: Runner, tmp_path: P
     assert shell(remove_one.replace(" rm ", " rm -f "), tmp_path) == ""
     assert "2 of them newer than the file" in out
     assert "1 discarded" in shell(remove_all, tmp_path)
-    assert run("heal", "--versions", "m.vol")[1] == "0 kept\n"
+    assert run("versions", "m.vol")[1] == "0 kept\n"
     assert sorted(os.listdir(tmp_path / "a/tree")) == ["x", "x.conflict-of-interest.txt", "x.txt"]
 
 
@@ -211,31 +211,31 @@ def test_a_version_without_a_file_is_said_to_be_perhaps_the_only_copy(run: Runne
     assert run("cp", "x.conflict-b-2025-12-31", "m.vol:/")[0] == 0
     only = "there is no file /x, so this may be the only copy"
 
-    listed = run("heal", "--versions", "m.vol")[1]
+    listed = run("versions", "m.vol")[1]
     assert f"4 bytes, {only}  " in listed
     assert "1 of them without a file" in listed
     assert "newer" not in listed
-    warning, discarded, _ = run("heal", "--versions", "--discard", "m.vol")[1].splitlines()
+    warning, discarded, _ = run("versions", "--discard", "m.vol")[1].splitlines()
     assert warning == f"discarding   /x.conflict-b-2025-12-31  {only}"
     assert discarded.startswith("discarded    /x.conflict-b-2025-12-31  4 bytes")
 
 
 def test_a_file_in_conflict_is_not_said_to_be_missing_beside_its_version(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {f"{copy}/x.conflict-b-2025-12-31": "work" for copy in "ab"} | {"a/x": "a file", "b/x/y": "not one"})
-    run("heal", "--verify", "m.vol")
+    run("scrub", "m.vol")
 
-    assert "4 bytes, its file cannot be read (Input/output error)  " in run("heal", "--versions", "m.vol")[1]
+    assert "4 bytes, its file cannot be read (Input/output error)  " in run("versions", "m.vol")[1]
 
 
 def test_a_command_that_decides_more_than_its_line_says_so(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {f"{copy}/photos/{number}": f"on {copy}" for copy in "ab" for number in range(6)})
     put(tmp_path, {f"{copy}/photos/old/x": f"on {copy}" for copy in "ab"})
-    _, out, _ = run("heal", "--verify", "m.vol")
+    _, out, _ = run("scrub", "m.vol")
     (warning,) = [line.strip() for line in out.splitlines() if "warning:" in line]
 
     assert re.search(r"^conflict +/photos: 6 files \(the versions differ\)", out, re.MULTILINE)
     assert warning.endswith("1 more below /photos")
-    assert run("heal", "--resolve", "source=a", "m.vol:/photos")[0] == 0
+    assert run("resolve", "m.vol:/photos", "source=a")[0] == 0
     assert (tmp_path / "b/photos/old/x").read_text() == "on a"
 
 
@@ -273,7 +273,7 @@ def test_a_terminal_shows_the_progress_of_a_heal(
     monkeypatch.setattr("volgraph.cli.common.watched", lambda: True)
     monkeypatch.setenv("FORCE_COLOR", "1")
     put(tmp_path, {"a/x": "text"})
-    status, _, error = run("heal", "--verify", "m.vol")
+    status, _, error = run("scrub", "m.vol")
 
     assert status == 0
     assert "m.vol:/: comparing all replicas: 2 healed" in error
@@ -281,7 +281,7 @@ def test_a_terminal_shows_the_progress_of_a_heal(
 
 def test_each_healed_object_is_printed_once(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/x": "text", "a/d/y": "text"})
-    status, out, _ = run("heal", "--verify", "m.vol")
+    status, out, _ = run("scrub", "m.vol")
     *healed, counts = out.splitlines()
 
     assert status == 0
@@ -294,7 +294,7 @@ def test_each_healed_object_is_printed_once(run: Runner, tmp_path: Path) -> None
 
 def test_one_copy_is_read_where_the_volume_cannot_be(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/x": "on a", "b/x": "another on b", "a/y": "a file", "b/y/z": "in a directory"})
-    run("heal", "--verify", "m.vol")
+    run("scrub", "m.vol")
     refused = run("cp", "m.vol:/x", "whole")
     for copy in "ab":
         assert run("cp", "-r", "--copy", copy, "m.vol:/x", "m.vol:/y", str(_made(tmp_path / f"from-{copy}"))) == (
@@ -343,11 +343,11 @@ def test_a_copy_whose_disk_is_dead_is_forgotten(run: Runner, tmp_path: Path) -> 
     (tmp_path / "b").rename(tmp_path / "dead")
     assert run("cp", "text", "m.vol:/y")[0] == 0
     assert "/y  on b" in run("heal", "--info", "m.vol")[1]
-    status, out, error = run("heal", "--forget", "b", "m.vol")
+    status, out, error = run("forget", "m.vol", "b")
     newest = when(int(max((tmp_path / "a" / name).stat().st_mtime for name in "xy")))
     assert (status, error) == (0, "")
     assert newest in out
-    assert ["--accept b" in command for command in printed_commands(out)] == [True]
+    assert [bool(re.search("accept .* b$", command)) for command in printed_commands(out)] == [True]
     assert run("heal", "--info", "m.vol")[1] == "0 healed, 0 pending, 0 in conflict, 0 failed\n"
     assert "it was forgotten" in run("status", "m.vol")[1]
 
@@ -365,12 +365,12 @@ def test_the_only_copy_with_files_is_not_forgotten_by_mistake(run: Runner, tmp_p
     assert run("df", "m.vol")[0] == 0  # initializes the mirror, without listing it
     assert "b is empty" in run("status", "m.vol")[1]
     (tmp_path / "a").rename(tmp_path / "away")
-    status, out, error = run("heal", "--forget", "a", "m.vol")
+    status, out, error = run("forget", "m.vol", "a")
 
     assert (status, out) == (1, "")
-    assert "--accept b" in printed_commands(error)[0]
+    assert re.search("accept .* b$", printed_commands(error)[0])
     (tmp_path / "away").rename(tmp_path / "a")
-    assert run("heal", "--accept", "b", "m.vol")[0] == 0
+    assert run("accept", "m.vol", "b")[0] == 0
     assert (tmp_path / "b/beach.jpg").read_text() == "beach"
 
 
@@ -383,18 +383,18 @@ def test_what_is_not_whole_elsewhere_is_listed_before_a_copy_is_forgotten(run: R
     (tmp_path / "full.vol").write_text(spec.replace("${dir}/b\n", "${dir}/b\n  option reserve 100\n"))
     assert run("cp", "longer", "full.vol:/part")[0] == 0
     (tmp_path / "a").rename(tmp_path / "dead")
-    status, out, error = run("heal", "--forget", "a", "m.vol")
+    status, out, error = run("forget", "m.vol", "a")
 
     assert (status, out.split()) == (1, ["incomplete", "/part"])
     assert "b is incomplete" in error
-    assert error.endswith(" --forget a --anyway m.vol\n")
-    status, out, _ = run("heal", "--forget", "a", "--anyway", "m.vol")
+    assert re.search("forget .*--anyway m.vol a$", error)
+    status, out, _ = run("forget", "--anyway", "m.vol", "a")
     assert (status, "a is forgotten" in out, "incomplete   /part\n" in out) == (0, True, True)
 
 
 def test_a_copy_that_takes_part_is_not_forgotten(run: Runner, tmp_path: Path) -> None:
     for name, why in (("b", "b is online"), ("c", "'c'")):
-        status, out, error = run("heal", "--forget", name, "m.vol")
+        status, out, error = run("forget", "m.vol", name)
         assert (status, out) == (1, "")
         assert why in error
 
@@ -410,10 +410,10 @@ def test_a_copy_that_is_only_away_is_not_to_be_forgotten_lightly(run: Runner, tm
     (tmp_path / "a").rename(tmp_path / "away")
     shutil.rmtree(tmp_path / "c")
     (tmp_path / "c").mkdir()
-    status, _, error = run("heal", "--accept", "c", "m.vol")
+    status, _, error = run("accept", "m.vol", "c")
 
     assert status == 1
-    assert "--forget a" in printed_commands(error)[-1]
+    assert re.search("forget .* a$", printed_commands(error)[-1])
     assert when(int((tmp_path / "b/x").stat().st_mtime)) in error
 
 
@@ -465,7 +465,7 @@ def test_a_heal_that_finds_no_room_names_the_full_copy(
 def test_a_heal_keeps_its_rate(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/long": "x" * (3 << 20)})
     began = time.monotonic()
-    status, _, _ = run("heal", "--verify", "--rate", "2MB", "m.vol")
+    status, _, _ = run("scrub", "--rate", "2MB", "m.vol")
     took = time.monotonic() - began
 
     assert status == 0
@@ -477,7 +477,7 @@ def test_a_heal_keeps_its_rate(run: Runner, tmp_path: Path) -> None:
 
 def test_a_program_gets_the_report_as_json(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/x": "text", "a/y": "one", "b/y": "two"})
-    status, out, _ = run("heal", "--verify", "--format", "json", "m.vol")
+    status, out, _ = run("scrub", "--format", "json", "m.vol")
     report = json.loads(out)
 
     assert status == 1
@@ -499,7 +499,7 @@ def test_where_no_terminal_is_a_line_a_minute_tells_the_progress(capsys: pytest.
 
 def test_progress_is_shown_while_another_process_owns_the_bricks(mirror_folder: Path) -> None:
     script = "import volgraph.cli.heal_output as o, volgraph.command as c; o.LINE_SECONDS = 0; c.main()"
-    heal = [sys.executable, "-c", script, "heal", "--verify", "--rate=100KB", f"--set=dir={mirror_folder}", "m.vol"]
+    heal = [sys.executable, "-c", script, "scrub", "--rate=100KB", f"--set=dir={mirror_folder}", "m.vol"]
     with volgraph.open_sync("m.vol", params={"dir": str(mirror_folder)}) as owner:
         owner.write_bytes("/large", b"x" * (16 << 20))
         with subprocess.Popen(heal, stderr=subprocess.PIPE, text=True) as process:
@@ -575,15 +575,15 @@ def test_a_fault_of_the_healer_is_a_line_and_a_status_and_no_traceback(run: Runn
 
 def test_status_calls_different_objects_of_one_name_a_conflict(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/d/f": "a file", "b/d/f/inside": "a folder"})
-    assert "1 in conflict" in run("heal", "--verify", "m.vol")[1]
+    assert "1 in conflict" in run("scrub", "m.vol")[1]
     assert run("status", "m.vol")[1].startswith("1 conflict\n")
 
 
 def test_a_directory_that_was_kept_beside_is_no_mere_version(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/trip/old": "old", "b/trip/old": "old", "a/trip.conflict-b-2025-12-31/new": "only here"})
-    assert run("heal", "--verify", "m.vol")[0] == 0
+    assert run("scrub", "m.vol")[0] == 0
 
-    out = run("heal", "--versions", "m.vol")[1]
+    out = run("versions", "m.vol")[1]
     keep, _, _ = printed_commands(out)
     shell(keep, tmp_path)
 
@@ -594,9 +594,9 @@ def test_a_directory_that_was_kept_beside_is_no_mere_version(run: Runner, tmp_pa
 @pytest.mark.parametrize(("name", "own"), [("trip", "trip-3"), ("_city=Oslo", "_city=Oslo-3")])
 def test_its_own_name_is_free_and_no_part_of_a_table(run: Runner, tmp_path: Path, name: str, own: str) -> None:
     put(tmp_path, {f"a/{name}-2/other": "other", f"a/{name}.conflict-b-2025-12-31/new": "only here"})
-    assert run("heal", "--verify", "m.vol")[0] == 0
+    assert run("scrub", "m.vol")[0] == 0
 
-    keep, _, _ = printed_commands(run("heal", "--versions", "m.vol")[1])
+    keep, _, _ = printed_commands(run("versions", "m.vol")[1])
     shell(keep, tmp_path)
 
     assert (tmp_path / "b" / own / "new").read_text() == "only here"

@@ -50,24 +50,24 @@ def test_status_says_which_disk_has_the_files_and_how_to_keep_them_all(full_besi
 
     assert printed_commands(error) == [f"volgraph status --set dir={tmp_path} m.vol"]
     assert "a has 2 files and b has 1 file" in mismatch.message
-    assert [remedy.argv[-4:] for remedy in mismatch.remedies] == [(), ("--accept", "b", "--join", "m.vol")]
-    assert run("heal", "--accept", "b", "--join", "m.vol")[0] == 0
+    assert [remedy.argv[-3:] for remedy in mismatch.remedies] == [(), ("--join", "m.vol", "b")]
+    assert run("accept", "--join", "m.vol", "b")[0] == 0
     for disk in ("a", "b"):
         assert sorted(path.name for path in (tmp_path / disk).glob("?")) == ["1", "2", "3"]
 
 
 def test_the_fuller_disk_is_not_filled_from_the_emptier_one(full_beside_new: Runner, tmp_path: Path) -> None:
-    status, _, error = full_beside_new("heal", "--accept", "a", "m.vol")
+    status, _, error = full_beside_new("accept", "m.vol", "a")
 
     assert status == 1
     assert "has only 1 file" in error
-    assert "--accept b --join" in error
+    assert "--join m.vol b" in error
     assert "delete" not in error
     assert sorted(path.name for path in (tmp_path / "a").glob("?")) == ["1", "2"]
 
 
 def test_the_advice_for_a_foreign_disk_erases_nothing(full_beside_new: Runner) -> None:
-    _, _, error = full_beside_new("heal", "--accept", "b", "m.vol")
+    _, _, error = full_beside_new("accept", "m.vol", "b")
 
     assert "--join" in error
     assert "they may be the only copies" in error
@@ -89,8 +89,8 @@ def test_swapped_disks(run: Runner, tmp_path: Path) -> None:
     swap = "swap"
 
     assert swap in run("ls", "m.vol")[2]
-    assert swap in run("heal", "--accept", "a", "m.vol")[2]
-    assert "heal --accept" not in run("ls", "m.vol")[2]
+    assert swap in run("accept", "m.vol", "a")[2]
+    assert "accept" not in run("ls", "m.vol")[2]
 
 
 def test_a_copy_that_goes_while_it_is_accepted(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,7 +101,7 @@ def test_a_copy_that_goes_while_it_is_accepted(run: Runner, monkeypatch: pytest.
     monkeypatch.setattr(Afr, "accept", goes)
 
     told = "volgraph: b: it cannot be reached now\nhint: when it is back, repeat this command\n"
-    assert run("heal", "--accept", "b", "m.vol") == (1, "", told)
+    assert run("accept", "m.vol", "b") == (1, "", told)
 
 
 def test_a_copy_whose_filling_is_interrupted(run: Runner, tmp_path: Path) -> None:
@@ -113,11 +113,11 @@ def test_a_copy_whose_filling_is_interrupted(run: Runner, tmp_path: Path) -> Non
     (tmp_path / "m.vol").write_text(spec)
     for number in range(12):
         (tmp_path / "a" / f"{number}").write_text("x" * number)
-    words = ["heal", "--set", f"dir={tmp_path}", "--accept", "slow", "m.vol"]
+    words = ["accept", "--set", f"dir={tmp_path}", "m.vol", "slow"]
     done = interrupted_command(*words, when="any(pathlib.Path('b').glob('[0-9]*'))", cwd=tmp_path)
 
     assert done.returncode == 130
-    assert done.stderr.endswith(" --accept slow m.vol\n")
+    assert done.stderr.endswith(f" volgraph {' '.join(words)}\n")
     assert ("resyncing", "mirror") in findings(status_of_spec("--set", f"dir={tmp_path}", "m.vol"))
     assert run("heal", "m.vol")[0] == 0
     assert run("status", "--check", "m.vol")[0] == 0
@@ -131,7 +131,7 @@ def test_some_files_of_a_copy_that_is_filled_are_shown_and_the_others_counted_by
         place.mkdir(exist_ok=True)
         (place / f"{number}").write_text("photo")
     monkeypatch.setattr(heal, "SHOWN", 5)
-    _, out, _ = run("heal", "--accept", "b", "m.vol")
+    _, out, _ = run("accept", "m.vol", "b")
     *healed, counts = out.splitlines()
     more = [int(line.split()[1]) for line in healed if " more in /" in line and line.endswith("  on b")]
 
@@ -159,7 +159,7 @@ def test_what_waits_for_a_copy_does_not_hide_what_brings_it_back(run: Runner, tm
 def test_each_object_has_a_line_if_a_person_wants_the_list(run: Runner, tmp_path: Path) -> None:
     for number in range(30):
         (tmp_path / "a" / f"{number}").write_text("photo")
-    _, out, _ = run("heal", "--accept", "b", "--list", "m.vol")
+    _, out, _ = run("accept", "--list", "m.vol", "b")
 
     assert {f"healed       /{number}  on b" for number in range(30)} <= set(out.splitlines())
 
@@ -175,7 +175,7 @@ def test_deep_folders_are_counted_as_part_of_those_above_if_there_are_many() -> 
 
 @pytest.mark.skipif(not AS_ROOT, reason="NOT RUN: needs root, to make a file of root")
 def test_a_file_of_root_on_the_disks_of_a_user(run: Runner, mirror_folder: Path) -> None:
-    assert run("heal", "--verify", "m.vol")[0] == 0  # loads what the ordinary user could not
+    assert run("scrub", "m.vol")[0] == 0  # loads what the ordinary user could not
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         folder.chmod(0o755)
@@ -214,6 +214,6 @@ def test_a_hint_names_the_spec_with_its_options(
     _, output, _ = run(*words.split())
 
     text = output if "json" in words else caplog.text
-    assert f"volgraph heal --set dir={mirror_folder} --accept b m.vol" in text
+    assert f"volgraph accept --set dir={mirror_folder} m.vol b" in text
     assert "SPEC" not in text
     assert "{spec}" not in text

@@ -117,7 +117,7 @@ def test_several_members_with_files_are_merged_only_on_request():
     assert (done.returncode, "conflict     /both" in done.stdout) == (1, True)
     assert files_in("a") == {"both": "one", "only-a": "a", "only-b": "b"}
     assert files_in("b") == {"both": "two", "only-a": "a", "only-b": "b"}
-    succeeds("heal", "--resolve", "source=a", "m.vol")
+    succeeds("resolve", "m.vol", "source=a")
     succeeds("init", "--resume", "m.vol")
 
 

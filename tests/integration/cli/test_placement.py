@@ -38,7 +38,7 @@ def create(path, stack):
 
 
 def assert_healthy_with_files(run, path):
-    for command in (("heal", "--verify"), ("status", "--check")):
+    for command in (("scrub",), ("status", "--check")):
         status, output = run(*command, path)
         assert status == 0, output
     with volgraph.open_sync(path) as vol:

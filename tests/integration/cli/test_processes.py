@@ -182,7 +182,7 @@ def test_a_conflict_names_a_server_to_bring_back_only_if_it_is_away(
     (tmp_path / "three.vol").write_text(third + MIRROR.replace("subvolumes near far", "subvolumes near third far"))
     for copy in ("near", "third", "far"):
         (tmp_path / copy / "f").write_text(f"edited on {copy}")
-    main(["heal", "--verify", *served.settings, "three.vol"])
+    main(["scrub", *served.settings, "three.vol"])
     capsys.readouterr()
     all_up = info("three.vol")
     served.end(signal.SIGKILL)
@@ -290,7 +290,7 @@ def test_the_tour_passes_its_checks_and_cleans_up(tmp_path: Path) -> None:
     assert re.search(r"far \(protocol/client\) down: 127\.0\.0\.1:\d+: ", demo.stdout)
     assert "BROKEN" not in demo.stdout
     assert "(missed by far)" in demo.stdout
-    assert " --resolve source=far mirror.vol:/again/" in demo.stdout
+    assert " volgraph resolve mirror.vol:/again/" in demo.stdout
     assert "ok     the file is back on both bricks" in demo.stdout
     assert "ok     the damage is found, though size and time are the same" in demo.stdout
     assert list(tmp_path.iterdir()) == []

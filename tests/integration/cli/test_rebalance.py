@@ -1,4 +1,4 @@
-"""`volgraph drain`, `balance` and `heal --forget` on the disks of a unify, as a person types them."""
+"""`volgraph drain`, `balance` and `forget` on the disks of a unify, as a person types them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "pool.vol").write_text(BRICKS + POOL.format("a b"))
     (tmp_path / "b/d").mkdir()
     (tmp_path / "b/d/x").write_text("X")
-    assert main(["heal", "--adopt", "pool.vol"]) == 0
+    assert main(["adopt", "pool.vol"]) == 0
     return tmp_path
 
 
@@ -57,20 +57,20 @@ def test_a_disk_that_had_no_files_when_the_names_were_built_may_not_be_mounted(r
         rmtree(folder / name)
         (folder / name).mkdir()
     (folder / "b/film").write_text("")
-    status, out, _ = run("heal", "--adopt", "pool.vol")
+    status, out, _ = run("adopt", "pool.vol")
     assert status == 0
     assert [line.split()[:2] for line in out.splitlines()[1:] if "hint:" not in line] == [
         ["empty", "a"],
         ["adopted", "/film"],
     ]
-    assert printed_commands(out) == ["volgraph heal --accept a pool.vol", "volgraph heal --adopt pool.vol"]
+    assert printed_commands(out) == ["volgraph accept pool.vol a", "volgraph adopt pool.vol"]
 
 
 def test_what_stays_is_named_with_the_reason(run: Runner, folder: Path) -> None:
     (folder / "b/by-hand").write_text("")
     status, out, _ = run("drain", "pool.vol", "b")
     assert status == 1
-    assert "stays        /by-hand  (it is not in the namespace; run heal --adopt to add it)\n" in out
+    assert "stays        /by-hand  (it is not in the namespace; run volgraph adopt to add it)\n" in out
     assert printed_commands(out) == ["volgraph drain pool.vol b"]
 
 
@@ -83,9 +83,9 @@ def test_wrong_names_are_told_with_the_right_ones(run: Runner, folder: Path) -> 
 
 
 def test_a_dead_disk_is_forgotten_and_its_files_can_be_removed(run: Runner, folder: Path) -> None:
-    assert printed_commands(run("heal", "--forget", "b", "pool.vol")[2]) == ["volgraph drain pool.vol b"]
+    assert printed_commands(run("forget", "pool.vol", "b")[2]) == ["volgraph drain pool.vol b"]
     (folder / "b").rename(folder / "dead")
-    status, out, _ = run("heal", "--forget", "b", "pool.vol")
+    status, out, _ = run("forget", "pool.vol", "b")
     assert (status, out.splitlines()[0]) == (0, "b is forgotten")
     (folder / "pool.vol").write_text(BRICKS + POOL.format("a"))
     status, out, _ = run("heal", "pool.vol")
@@ -115,4 +115,4 @@ def test_status_says_what_to_type_if_the_names_are_lost_under_a_program(run: Run
         assert vol.listdir("/") == ["d"]
         rmtree(folder / "names")
         (folder / "names").mkdir()
-        wait_until(lambda: "volgraph heal --adopt pool.vol" in beside("status", "pool.vol"), "the hint")
+        wait_until(lambda: "volgraph adopt pool.vol" in beside("status", "pool.vol"), "the hint")

@@ -113,9 +113,9 @@ def test_the_mount_point_of_an_unmounted_target_is_filled_only_on_request(workdi
 
     assert run("heal", "v.vol")[0] == 1
     assert not (workdir / "far/docs").exists()
-    assert "run: volgraph heal --accept offsite v.vol" in run("status", "v.vol")[1]
+    assert "run: volgraph accept v.vol offsite" in run("status", "v.vol")[1]
 
-    assert run("heal", "--accept", "offsite", "v.vol")[0] == 0
+    assert run("accept", "v.vol", "offsite")[0] == 0
     assert (workdir / "far/docs/one").read_text() == "one"
     assert lag(run)["in_sync"]
 
@@ -290,7 +290,7 @@ def test_hints_for_lost_pool_files_put_restore_before_discard(flag, pool, run):
     if flag == "--forget":
         write_pool_spec(pool, "a")
 
-    for _, output in (run("heal", "v.vol"), run("heal", "--lost", "v.vol")):
+    for _, output in (run("heal", "v.vol"), run("lost", "v.vol")):
         assert output.index("volgraph restore") < output.index("--discard")
     assert run(*hinted(output, "restore"))[0] == run("heal", "v.vol")[0] == 0
     assert run("cat", "v.vol:/x", "v.vol:/y") == (0, "xy")

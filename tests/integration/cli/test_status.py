@@ -157,7 +157,7 @@ def test_a_full_directory_beside_an_empty_one_is_told_with_what_to_do(run: Runne
     found = health(run)
 
     assert findings(found) == [("empty", "mirror")]
-    assert commands(found) == [f"volgraph heal --set dir={tmp_path} --accept b m.vol"]
+    assert commands(found) == [f"volgraph accept --set dir={tmp_path} m.vol b"]
     assert printed_commands(run("heal", "--info", "m.vol")[1]) == commands(found)
     assert run("ls", "m.vol") == (0, "photos\n", "")
     assert run("heal", "--info", "m.vol")[1].splitlines()[-1] == "0 healed, 1 pending, 0 in conflict, 0 failed"
@@ -176,10 +176,10 @@ def test_a_copy_that_was_restored_from_a_backup_is_named_with_what_to_do(run: Ru
     found = health(run)
 
     assert findings(found) == [("rolled-back", "b")]
-    assert commands(found) == [f"volgraph heal --set dir={tmp_path} --accept b m.vol"]
+    assert commands(found) == [f"volgraph accept --set dir={tmp_path} m.vol b"]
     assert printed_commands(run("heal", "--info", "m.vol")[1]) == commands(found)
     assert run("cat", "m.vol:/f")[1] == "today"
-    assert run("heal", "--accept", "b", "m.vol")[0] == 0
+    assert run("accept", "m.vol", "b")[0] == 0
     assert (tmp_path / "b/f").read_text() == "today"
     assert tree(run("status", "m.vol")[1])[0] == "mirror (cluster/afr) up, 0 to be healed"
 
@@ -379,7 +379,7 @@ def test_a_copy_that_the_spec_leaves_out_may_be_newer(
     assert (found.verdict, findings(found)) == ("degraded", [("left-out", "a")])
     caplog.clear()
     run("ls", "alone.vol")
-    assert printed_commands(caplog.text) == [f"volgraph heal --set dir={tmp_path} --forget a alone.vol"]
+    assert printed_commands(caplog.text) == [f"volgraph forget --set dir={tmp_path} alone.vol a"]
     run(*commands(found)[0].split()[1:])
     assert health(run, "alone.vol").verdict == "healthy"
 
@@ -393,7 +393,7 @@ def test_a_mirror_built_in_python_warns_of_a_copy_that_it_leaves_out(
         with volgraph.open_sync(disk_mirror(*(tmp_path / name for name in names))) as vol:
             vol.write_text("/f", names)
 
-    assert printed_commands(caplog.text) == ["volgraph heal --forget c SPEC"]
+    assert printed_commands(caplog.text) == ["volgraph forget SPEC c"]
 
 
 @pytest.mark.parametrize("kind", ["cluster/afr", "cluster/replicate"])
@@ -426,7 +426,7 @@ def test_the_row_of_a_quarantined_replica_says_so(run: Runner, tmp_path: Path) -
 
 def test_a_refused_forget_has_a_hint_and_no_errno_text(run: Runner) -> None:
     run("mkdir", "m.vol:/d")
-    status, _, error = run("heal", "--forget", "b", "m.vol")
+    status, _, error = run("forget", "m.vol", "b")
 
     assert status == 1
     assert error.splitlines()[1].startswith("hint: ")
@@ -491,7 +491,7 @@ def test_watch_tells_each_change_once(run: Runner, tmp_path: Path) -> None:
 
 
 def test_the_history_of_a_volume_that_is_down_is_unknown(run: Runner, tmp_path: Path) -> None:
-    assert run("heal", "--verify", "m.vol")[0] == 0
+    assert run("scrub", "m.vol")[0] == 0
     for name in "ab":
         (tmp_path / name).rename(tmp_path / f"gone-{name}")
 

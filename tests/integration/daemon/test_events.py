@@ -193,10 +193,10 @@ def test_another_version_that_a_heal_has_kept_is_told_once_as_a_warning(
         await anyio.sleep(60)
         await here.user.volume.write_bytes("/g", b"")
 
-    warning = "mirror: 1 conflict copy awaits review; hint: to review them, run: volgraph heal --versions m.vol"
+    warning = "mirror: 1 conflict copy awaits review; hint: to review them, run: volgraph versions m.vol"
     assert told(act).count(warning) == 1
     (facts,) = (each for each in events(caplog) if each["event"] == "versions")
-    assert facts["command"] == "volgraph heal --versions m.vol"
+    assert facts["command"] == "volgraph versions m.vol"
 
 
 def test_each_name_in_conflict_is_told_once_though_its_folder_waits_for_a_person_already(told: Told) -> None:
@@ -267,7 +267,7 @@ def test_a_copy_that_waits_for_a_person_is_told_with_the_command(
 
     (facts,) = events(caplog)
     assert facts["event"] == "kept-out"
-    assert facts["command"] == "volgraph heal --accept b m.vol"
+    assert facts["command"] == "volgraph accept m.vol b"
     assert 'volgraph_up{node="a",type="Posix"} 1' in numbers
     assert 'volgraph_up{node="b",type="Posix"} 0' in numbers
 
@@ -323,4 +323,4 @@ async def test_a_file_that_was_put_on_a_disk_of_a_mirror_in_a_unify_is_told_with
             await until(lambda: any(each["event"] == "strays" for each in events(caplog)))
     (facts,) = (each for each in events(caplog) if each["event"] == "strays")
     assert (tmp_path / "b" / "laptop.jpg").read_bytes() == b"photo"
-    assert (facts["paths"], facts["command"]) == ("/laptop.jpg", "volgraph heal --adopt m.vol")
+    assert (facts["paths"], facts["command"]) == ("/laptop.jpg", "volgraph adopt m.vol")

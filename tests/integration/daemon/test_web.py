@@ -108,7 +108,7 @@ async def test_a_browser_shows_a_copy_that_goes_and_is_healed_and_names_stay_tex
             await see(tab.wait_for, sentence("1 conflict"))
             commands = "[...document.querySelectorAll('#decisions code')].map(each => each.textContent)"
             assert await see(tab.evaluate, commands) == [
-                f"volgraph heal --resolve source={copy} 'm.vol:/<b>x</b>'" for copy in "ab"
+                f"volgraph resolve 'm.vol:/<b>x</b>' source={copy}" for copy in "ab"
             ]
             await here.volume.heal("/<b>x</b>", resolve="source=a")
             await see(tab.wait_for, "document.querySelector('#decisions').hidden")

@@ -131,7 +131,7 @@ def test_old_disks_become_one_tree_with_each_photo_twice(tmp_path: Path, capsys:
     }
     spec = home_of(tmp_path, **disks)
 
-    assert main(["heal", "--adopt", spec]) == 0
+    assert main(["adopt", spec]) == 0
     assert f"run: volgraph balance {spec}" in said(capsys)
     assert main(["status", "--check", spec]) == 1
     main(["status", spec])
@@ -148,7 +148,7 @@ def test_old_disks_become_one_tree_with_each_photo_twice(tmp_path: Path, capsys:
 
 def test_a_file_loses_a_copy_only_on_request(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     spec = home_of(tmp_path, red={"letter.txt": b"dear"}, blue={"a.jpg": b"1"}, black={"s.mp3": b"2"})
-    assert main(["heal", "--adopt", spec]) == 0
+    assert main(["adopt", spec]) == 0
     assert "fewer replicas" not in said(capsys)
 
     assert main(["balance", spec]) == 0
@@ -160,7 +160,7 @@ def test_a_file_loses_a_copy_only_on_request(tmp_path: Path, capsys: pytest.Capt
 
 def test_a_backup_on_another_disk_stays(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     red, black = {"a.txt": b"same", "b.txt": b"one"}, {"a.txt": b"same", "b.txt": b"two"}
-    assert main(["heal", "--adopt", home_of(tmp_path, red=red, blue={"c.jpg": b"1"}, black=black)]) == 0
+    assert main(["adopt", home_of(tmp_path, red=red, blue={"c.jpg": b"1"}, black=black)]) == 0
 
     told = said(capsys)
     assert "(as a.from-black.txt, with the same contents)" in told

@@ -74,21 +74,20 @@ SCENARIOS = {
         failing=("volgraph status photos.vol",),
     ),
     "Resolve conflicts": Scenario(
-        f"echo at noon > {B}/trip/beach.jpg\n! volgraph heal --verify photos.vol", failing=(HEAL_INFO,)
+        f"echo at noon > {B}/trip/beach.jpg\n! volgraph scrub photos.vol", failing=(HEAL_INFO,)
     ),
     "Review conflict copies": Scenario(
         f"mv {B} offline\necho of the volume > trip/beach.jpg\nvolgraph cp trip/beach.jpg photos.vol:/trip/\n"
         f"mv offline {B}; echo edited on b > {B}/trip/beach.jpg\nvolgraph heal photos.vol"
     ),
     "Out-of-band edits": Scenario(
-        "volgraph heal --verify photos.vol\n"
-        f"echo new > {B}/added.jpg; rm {A}/trip/sunset.jpg; echo edited > {B}/trip/beach.jpg"
+        f"volgraph scrub photos.vol\necho new > {B}/added.jpg; rm {A}/trip/sunset.jpg; echo edited > {B}/trip/beach.jpg"
     ),
     "Recover a deleted file": Scenario(f"mv {B} offline\nvolgraph rm photos.vol:/trip/beach.jpg\nmv offline {B}"),
     "Recover from an interrupted rebuild": Scenario(
         f"rm -r {B}; mkdir {B}; cd /mnt; mv {A} old; mv {B} new\n"
         f"cd /mnt; ! PYTHONPATH={ROOT} {sys.executable} -m tests.support.scenarios.killed_healer old new auto 3\n"
-        f"mv /mnt/new {B}\n! volgraph ls photos.vol\n! volgraph heal --forget a photos.vol",
+        f"mv /mnt/new {B}\n! volgraph ls photos.vol\n! volgraph forget photos.vol a",
         between="sed -i 's/subvolumes a b/subvolumes b/; /^volume a/,/^end-volume/d' photos.vol",
         equal=False,
     ),
@@ -158,8 +157,8 @@ def test_console_example(title: str, run: Run, tmp_path: Path) -> None:
 
 
 def test_removing_a_working_replica(run: Run) -> None:
-    prepare(run, "! volgraph heal --forget b photos.vol\nsed -i 's/subvolumes a b/subvolumes a/' photos.vol")
-    prepare(run, "! volgraph status --check photos.vol\nvolgraph heal --forget b photos.vol")
+    prepare(run, "! volgraph forget photos.vol b\nsed -i 's/subvolumes a b/subvolumes a/' photos.vol")
+    prepare(run, "! volgraph status --check photos.vol\nvolgraph forget photos.vol b")
     assert run("volgraph status --check photos.vol") == (0, "")
 
 

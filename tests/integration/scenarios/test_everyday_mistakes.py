@@ -60,9 +60,9 @@ def test_the_version_of_a_file_with_a_long_name_takes_its_place(run: Run) -> Non
         with without(disk) as vol:
             vol.write_bytes(f"/{name}", data)
             vol.utime(f"/{name}", (time, time))
-    assert run("heal", "--resolve", "newest", "p.vol")[0] == 0
+    assert run("resolve", "p.vol", "newest")[0] == 0
 
-    told = run("heal", "--versions", "p.vol")[1]
+    told = run("versions", "p.vol")[1]
     assert "newer than" not in told
     (move,) = (line for line in printed_commands(told) if line.startswith("volgraph mv "))
     assert run(*shlex.split(move)[1:])[0] == 0

@@ -72,8 +72,8 @@ def test_what_fsck_has_found_gets_its_name_back(found: str, command: list[str]) 
 def test_a_file_that_has_lost_only_its_name_on_its_disk_comes_back(capsys: pytest.CaptureFixture[str]) -> None:
     one_on("a").unlink()
     assert main(["heal", "p.vol"]) == 1
-    assert "run: volgraph heal --adopt p.vol" in capsys.readouterr().out
-    assert main(["heal", "--adopt", "p.vol"]) == 0
+    assert "run: volgraph adopt p.vol" in capsys.readouterr().out
+    assert main(["adopt", "p.vol"]) == 0
     assert_whole()
 
 
@@ -100,13 +100,13 @@ def test_disks_of_two_mirrored_pools_that_are_swapped(capsys: pytest.CaptureFixt
     other = POOL.replace("volume pool", "volume other").replace("namespace n", "namespace m").replace("a b", "c d")
     mirror = "volume both\n  type cluster/afr\n  subvolumes pool other\nend-volume\n"
     Path("p.vol").write_text(bricks(*"abncdm") + POOL + other + mirror)
-    assert main(["heal", "--accept", "other", "p.vol"]) == 0
+    assert main(["accept", "p.vol", "other"]) == 0
     swap()
     capsys.readouterr()
-    assert main(["heal", "--accept", "a", "p.vol"]) == 1
+    assert main(["accept", "p.vol", "a"]) == 1
     assert "a: its disk belongs to other" in capsys.readouterr().err
     main(["status", "p.vol"])
-    assert "--accept" not in capsys.readouterr().out
+    assert "volgraph accept" not in capsys.readouterr().out
     swap()
     assert main(["status", "--check", "p.vol"]) == 0
     assert_whole()
@@ -116,7 +116,7 @@ def test_the_disk_of_the_names_is_not_taken_for_one_with_files(capsys: pytest.Ca
     os.rename("a", "aside")
     os.rename("n", "a")
     os.mkdir("n")
-    assert main(["heal", "--adopt", "p.vol"]) == 1
+    assert main(["adopt", "p.vol"]) == 1
     assert "the namespace of pool is on a" in capsys.readouterr().err
     os.rename("n", "empty")
     os.rename("a", "n")
@@ -128,7 +128,7 @@ def test_the_hint_of_a_file_command_names_the_spec(capsys: pytest.CaptureFixture
     os.rename("n", "aside")
     os.mkdir("n")
     assert main(["ls", "p.vol"]) == 1
-    assert "volgraph heal --adopt p.vol" in capsys.readouterr().err
+    assert "volgraph adopt p.vol" in capsys.readouterr().err
 
 
 class WithoutInodes(SickDisk):

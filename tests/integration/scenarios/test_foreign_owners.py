@@ -66,7 +66,7 @@ def test_a_mirror_heals_around_lost_and_found(on_both: bool) -> None:
     Path("m.vol").write_text(MIRROR)
     if not on_both:
         os.rmdir("b/lost+found")
-    for command in (["heal", "--accept", "b", "m.vol"], ["ls", "-l", "m.vol:/"], ["heal", "--verify", "m.vol"]):
+    for command in (["accept", "m.vol", "b"], ["ls", "-l", "m.vol:/"], ["scrub", "m.vol"]):
         code, output = run(*command)
         assert code == 0, output
     assert "lost+found" in output
@@ -78,10 +78,10 @@ def test_a_mirror_heals_around_lost_and_found(on_both: bool) -> None:
 def test_a_directory_that_became_unreadable_is_reported_and_not_taken_for_missing() -> None:
     Path("m.vol").write_text(MIRROR)
     Path("a/d").rename("a/private")
-    assert run("heal", "--accept", "b", "m.vol")[0] == 0
+    assert run("accept", "m.vol", "b")[0] == 0
     os.chown("a/private", 0, 0)
     os.chmod("a/private", 0o700)
-    code, output = run("heal", "--verify", "m.vol")
+    code, output = run("scrub", "m.vol")
     assert code == 1
     assert "a/private" in output
     assert "/proc/" not in output

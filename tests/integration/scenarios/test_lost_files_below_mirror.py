@@ -60,7 +60,7 @@ class Site:
     def lose_disk(self):
         shutil.rmtree("disk")
         os.mkdir("disk")
-        assert main(["heal", "--accept", "disk", "pool.vol"]) == 1
+        assert main(["accept", "pool.vol", "disk"]) == 1
 
     def assert_heals_to(self, expected):
         assert self.run("heal") == 0
@@ -140,7 +140,7 @@ def test_discard_without_the_mirror_is_refused_and_not_suggested(site, capsys):
     output = capsys.readouterr().out
     assert output.count("the mirror's other replicas") == 1
     assert "--discard pool.vol" not in output
-    assert main(["heal", "--lost", "--discard", "pool.vol"]) == 1
+    assert main(["lost", "--discard", "pool.vol"]) == 1
     assert "the mirror's other replicas" in capsys.readouterr().err
     site.assert_heals_to({"d/f": "f", "g": "g"})
 
@@ -148,7 +148,7 @@ def test_discard_without_the_mirror_is_refused_and_not_suggested(site, capsys):
 def test_former_replica_discards_with_anyway(site):
     site.lose_disk()
     with volgraph.open_sync("pool.vol") as vol:  # the command goes through this owner's control socket
-        argv = [sys.executable, "-m", "volgraph", "heal", "--lost", "--discard", "--anyway", "pool.vol"]
+        argv = [sys.executable, "-m", "volgraph", "lost", "--discard", "--anyway", "pool.vol"]
         subprocess.run(argv, check=True)
         assert vol.listdir("/") == ["d"]
 
@@ -161,10 +161,10 @@ def test_discard_gives_up_only_what_no_replica_has(site, capsys, caplog):
         vol.rename("/g.tmp", "/g")
     site.lose_disk()
     assert site.run("heal") == 1
-    assert "volgraph heal --lost --discard mirror.vol" in capsys.readouterr().out
-    assert site.run("heal", "--lost", "--discard", path="/d") == 0
+    assert "volgraph lost --discard mirror.vol" in capsys.readouterr().out
+    assert site.run("lost", "--discard", path="/d") == 0
     assert os.path.exists("names/new")
-    assert site.run("heal", "--lost", "--discard") == 0
+    assert site.run("lost", "--discard") == 0
     assert "/g is rolled back" in caplog.text
     site.assert_heals_to({"moved": "f", "g": "g"})
 
@@ -174,7 +174,7 @@ def test_discard_waits_for_an_offline_replica(site, capsys):
         with site.open() as vol:
             vol.rename("/g", "/h")
         site.lose_disk()
-        assert site.run("heal", "--lost", "--discard") == 1
+        assert site.run("lost", "--discard") == 1
         assert "near is offline and may have the file" in capsys.readouterr().out
     site.assert_heals_to({"d/f": "f", "h": "g"})
 
@@ -183,7 +183,7 @@ def test_discard_proceeds_once_the_offline_replica_is_forgotten(site):
     site.lose_disk()
     with near_offline():
         assert site.run("heal", "--forget", "near") == 0
-        site.run("heal", "--lost", "--discard")
+        site.run("lost", "--discard")
     assert files_in("names") == {}
 
 
@@ -197,7 +197,7 @@ def test_failed_recovery_discards_nothing_and_is_resumed(site, monkeypatch, owne
     site.lose_disk()
     with monkeypatch.context() as patch:
         patch.setattr(owner, step, full)
-        site.run("heal", "--lost", "--discard")
+        site.run("lost", "--discard")
     assert os.path.exists("names/h")
     site.assert_heals_to({"d/f": "f", "h": "g"})
 

@@ -94,7 +94,7 @@ def test_each_file_is_named_that_goes_back_in_time_with_a_lost_disk(caplog: pyte
         write_all(b"the second")
     lost = on("c")
     replace("c")
-    assert main(["heal", "--accept", "c", "p.vol"]) == 0
+    assert main(["accept", "p.vol", "c"]) == 0
     assert [name for name in NAMES if f"{name} is rolled back" in caplog.text] == lost
     assert read_all() == {name: b"first" if name in lost else b"the second" for name in NAMES}
 
@@ -104,7 +104,7 @@ def test_a_missed_chmod_takes_no_file_back_in_time(caplog: pytest.LogCaptureFixt
         for name in NAMES:
             vol.chmod(name, 0o600)
     replace("c")
-    assert main(["heal", "--accept", "c", "p.vol"]) == 0
+    assert main(["accept", "p.vol", "c"]) == 0
     assert "is rolled back" not in caplog.text
     assert set(read_all().values()) == {b"first"}
 
@@ -114,7 +114,7 @@ def test_nothing_goes_back_in_time_if_the_other_pool_has_missed_nothing(caplog: 
         write_all(b"the second")
     assert main(["heal", "p.vol"]) == 0
     replace("c")
-    assert main(["heal", "--accept", "c", "p.vol"]) == 0
+    assert main(["accept", "p.vol", "c"]) == 0
     assert "is rolled back" not in caplog.text
 
 
@@ -122,11 +122,11 @@ def test_an_old_disk_that_is_put_back_overwrites_no_later_version() -> None:
     with away("n1"):
         write_all(b"the second")
     replace("c")
-    assert main(["heal", "--accept", "c", "p.vol"]) == 0
+    assert main(["accept", "p.vol", "c"]) == 0
     write_all(b"the third and last")
     os.rename("c", "new-c")
     os.rename("old-c", "c")
-    main(["heal", "--accept", "c", "p.vol"])
+    main(["accept", "p.vol", "c"])
     assert {Path(disk + name).read_bytes() for disk in "ab" for name in on(disk)} == {b"the third and last"}
     assert set(read_all().values()) <= {b"the third and last", errno.EIO}
 
@@ -136,15 +136,15 @@ def test_all_names_of_a_lost_file_come_back_by_one_heal() -> None:
         for name in NAMES:
             vol.link(name, f"{name}-too")
     replace("a")
-    assert main(["heal", "--accept", "a", "p.vol"]) == 0
+    assert main(["accept", "p.vol", "a"]) == 0
 
 
 def test_both_namespaces_are_built_anew_by_the_command_that_status_names(capsys: pytest.CaptureFixture[str]) -> None:
     replace("n1")
     replace("n2")
     main(["status", "p.vol"])
-    assert "volgraph heal --adopt p.vol" in capsys.readouterr().out
-    assert main(["heal", "--adopt", "p.vol"]) == 0
+    assert "volgraph adopt p.vol" in capsys.readouterr().out
+    assert main(["adopt", "p.vol"]) == 0
     assert capsys.readouterr().out.count("adopted ") == 2 * len(NAMES)
     assert set(read_all().values()) == {b"first"}
 
@@ -152,6 +152,6 @@ def test_both_namespaces_are_built_anew_by_the_command_that_status_names(capsys:
 def test_no_name_is_removed_while_the_other_pool_cannot_be_asked() -> None:
     replace("a")
     replace("n2")
-    main(["heal", "--accept", "a", "p.vol"])
-    assert main(["heal", "--lost", "--discard", "p.vol"]) == 1
+    main(["accept", "p.vol", "a"])
+    assert main(["lost", "--discard", "p.vol"]) == 1
     assert on("n1") == NAMES

@@ -48,11 +48,11 @@ def test_the_space_of_moved_files_is_freed(monkeypatch: pytest.MonkeyPatch) -> N
     names = ["film", *(f"f{number}" for number in range(20))]
     for name in names:
         Path("a", name).write_bytes(DATA)
-    assert main(["heal", "--adopt", "p.vol"]) == 0
+    assert main(["adopt", "p.vol"]) == 0
     for name in names:
         move(name)
     assert nameless_on_a() == len(names)
-    assert main(["heal", "--adopt", "p.vol"]) == 0  # without root, the gfid is not in an xattr and stays behind
+    assert main(["adopt", "p.vol"]) == 0  # without root, the gfid is not in an xattr and stays behind
     assert nameless_on_a() == 0
     with volgraph.open_sync("p.vol") as vol:
         assert all(vol.read_bytes(f"/{name}") == DATA for name in names)

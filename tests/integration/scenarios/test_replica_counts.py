@@ -109,11 +109,11 @@ def test_a_new_disk_is_not_accepted_if_a_file_would_go_back_in_time(
     (disks.folder / "away").rename(disks.folder / "b")
     (disks.folder / "a").rename(disks.folder / "dead")
     (disks.folder / "a").mkdir()
-    assert main(["heal", "--accept", "a", str(disks.spec)]) == 1
+    assert main(["accept", str(disks.spec), "a"]) == 1
     refusal = capsys.readouterr().err
     assert "/film.mkv would lack changes that only the former disk of a has" in refusal
-    assert printed_commands(refusal) == [f"volgraph heal --accept a --anyway {disks.spec}"]
-    assert main(["heal", "--accept", "a", "--anyway", str(disks.spec)]) == 0
+    assert printed_commands(refusal) == [f"volgraph accept --anyway {disks.spec} a"]
+    assert main(["accept", "--anyway", str(disks.spec), "a"]) == 0
     assert (disks.folder / "a/film.mkv").read_text() == "old"
 
 
@@ -123,7 +123,7 @@ def test_a_new_disk_is_accepted_if_it_had_nothing_alone_but_files_of_one_copy(di
     disks.put("linux.iso", "to be had again")
     (disks.folder / "a").rename(disks.folder / "dead")
     (disks.folder / "a").mkdir()
-    main(["heal", "--accept", "a", str(disks.spec)])
+    main(["accept", str(disks.spec), "a"])
     assert disks.holding("film.mkv") == "ab"
 
 

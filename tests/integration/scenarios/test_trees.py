@@ -107,20 +107,20 @@ async def test_a_standby_takes_over_in_mid_write(site: Site, fault: str) -> None
 
 def test_the_suggested_command_fills_a_new_leaf_beside_the_inner_server(site: Site) -> None:
     site.replace_a_leaf()
-    accept = f"volgraph heal --accept one {site.folder}/east.vol"
+    accept = f"volgraph accept {site.folder}/east.vol one"
     hosts = {each.line: each.host for each in status_of_spec("top.vol", cwd=site.folder).commands}
     assert (hosts[accept], hosts["volgraph heal top.vol"]) == ("127.0.0.1", "")
 
-    status, output = site.run("heal", "--accept", "one", "top.vol")
+    status, output = site.run("accept", "top.vol", "one")
     assert status == 1
     assert f"run on 127.0.0.1: {accept}" in output
 
-    status, output = site.run("heal", "--verify", "top.vol")
+    status, output = site.run("scrub", "top.vol")
     assert status == 1
     assert f"behind east at 127.0.0.1:{site.servers['east'].port}: one of east is quarantined" in output
     assert accept in output
 
-    hint = f"run on {socket.gethostname()}: volgraph heal --accept one"
+    hint = f"run on {socket.gethostname()}: volgraph accept "
     wait_until(lambda: hint in (site.folder / "east.log").read_text(), "the hint in the server's log")
     log = (site.folder / "east.log").read_text()
     assert "2 replicas allows split-brain" in log

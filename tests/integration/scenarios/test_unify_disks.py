@@ -2,6 +2,7 @@
 
 import errno
 import os
+import re
 import subprocess
 from functools import partial
 from pathlib import Path
@@ -189,9 +190,9 @@ def test_a_lost_namespace_is_built_anew_from_the_disks(folder: Path) -> None:
     (folder / "names").rename(folder / "lost")
     (folder / "names").mkdir()
     (folder / "all.vol").write_text(SPEC)
-    with volgraph.open_sync(joined(folder)) as volume, pytest.raises(OSError, match="heal --adopt"):
+    with volgraph.open_sync(joined(folder)) as volume, pytest.raises(OSError, match="adopt"):
         volume.listdir("/")
-    assert command("heal", "--adopt", "all.vol", cwd=folder).returncode == 0
+    assert command("adopt", "all.vol", cwd=folder).returncode == 0
     with volgraph.open_sync(joined(folder)) as volume:
         assert {name: volume.read_bytes(f"/{name}") for name in volume.listdir("/")} == {
             str(number): b"%d" % number for number in range(10)
@@ -211,7 +212,7 @@ def test_new_ext4_disks_make_a_new_volume(tmp_path: Path, with_it: tuple[str, ..
         assert volume.read_bytes("/f") == b"1"
         assert volume.listdir("/") == ["f"]
     (tmp_path / "pool.vol").write_text(SPEC)
-    for words in (["heal", "--adopt", "pool.vol"], ["drain", "pool.vol", "a"]):
+    for words in (["adopt", "pool.vol"], ["drain", "pool.vol", "a"]):
         ran = command(*words, cwd=tmp_path)
         assert "lost+found" not in ran.stdout + ran.stderr
         assert ran.returncode == 0
@@ -227,7 +228,7 @@ def status(folder: Path) -> str:
 def test_status_tells_of_a_lost_namespace_and_of_a_disk_that_is_being_emptied(folder: Path) -> None:
     (folder / "names").rename(folder / "lost")
     (folder / "names").mkdir()
-    assert "volgraph heal --adopt all.vol" in status(folder)
+    assert "volgraph adopt all.vol" in status(folder)
     (folder / "names").rename(folder / "blank")
     (folder / "lost").rename(folder / "names")
     assert status(folder).startswith("healthy")
@@ -247,7 +248,7 @@ def test_a_disk_that_was_emptied_is_missed_by_nobody(folder: Path) -> None:
     assert "b is empty" in volgraph_on(folder, SPEC, "drain", "some.vol", "b").stdout
     assert "volgraph drain --undo some.vol b" in volgraph_on(folder, SPEC, "status", "some.vol").stdout
     assert volgraph_on(folder, WITHOUT_B, "status", "some.vol").stdout.startswith("healthy\n")
-    assert volgraph_on(folder, WITHOUT_B, "heal", "--forget", "b", "some.vol").returncode == 0
+    assert volgraph_on(folder, WITHOUT_B, "forget", "some.vol", "b").returncode == 0
     assert volgraph_on(folder, WITHOUT_B, "status", "some.vol").stdout.startswith("healthy\n")
 
 
@@ -260,7 +261,7 @@ def test_a_disk_with_another_name_in_the_spec_is_missed_by_nobody(folder: Path) 
 def test_a_disk_with_files_that_the_spec_does_not_name_is_missed(folder: Path) -> None:
     told = volgraph_on(folder, WITHOUT_B, "status", "some.vol").stdout
     assert told.startswith("degraded: b is missing")
-    assert "volgraph heal --forget b some.vol" in told
+    assert "volgraph forget some.vol b" in told
     lost = volgraph_on(folder, WITHOUT_B, "cat", f"some.vol:/{on_b(folder)[0]}")
     assert (lost.returncode, "on b, which is missing" in lost.stderr) == (1, True)
     assert volgraph_on(folder, SPEC, "status", "some.vol").stdout.startswith("healthy\n")
@@ -300,7 +301,7 @@ def test_one_command_removes_the_names_of_all_lost_files(folder: Path, capsys: p
     (folder / "b").mkdir()
     assert heal("--lost", "--discard")[:2] == (1, [])  # the disk may only be away
     _, said, _ = heal("--accept", "b")
-    assert said[-1].endswith(f": volgraph heal --lost --discard {spec}")
+    assert said[-1].endswith(f": volgraph lost --discard {spec}")
     code, listed, _ = heal("--lost")
     assert (code, listed[-1]) == (0, f"{len(lost)} lost")
     assert [line.split()[:2] for line in listed if line.startswith("lost")] == [["lost", f"/{name}"] for name in lost]
@@ -321,8 +322,8 @@ def test_no_name_is_removed_while_the_spec_leaves_out_a_disk_that_has_files(
     assert volgraph_on(folder, SPEC, "status", "some.vol").returncode == 0  # now the disks are known
     (folder / "some.vol").write_text(WITHOUT_B)
 
-    assert main(["heal", "--lost", "--discard", str(folder / "some.vol")]) == 1
-    assert "heal --forget b " in capsys.readouterr().err
+    assert main(["lost", "--discard", str(folder / "some.vol")]) == 1
+    assert re.search(r"volgraph forget \S+ b\b", capsys.readouterr().err)
     with volgraph.open_sync(joined(folder)) as volume:
         assert len(volume.listdir("/")) == 10
 
@@ -433,9 +434,9 @@ def test_a_restored_copy_is_accepted_and_decided_though_the_names_are_lost(
     subprocess.run("rm -r a n && mv backup a && mkdir n", shell=True, check=True)
 
     told = run("status", "p.vol")[1]
-    assert told.index("--accept a") < told.index("--adopt")
-    assert "came back    /removed  from a" in run("heal", "--accept", "a", "p.vol")[1]
-    assert "heal --resolve source=b p.vol:/x" in run("heal", "--adopt", "p.vol")[1]
-    run("heal", "--resolve", "source=b", "p.vol:/x")
-    assert run("heal", "--adopt", "p.vol")[0] == 0
+    assert told.index("volgraph accept") < told.index("volgraph adopt")
+    assert "came back    /removed  from a" in run("accept", "p.vol", "a")[1]
+    assert "resolve p.vol:/x source=b" in run("adopt", "p.vol")[1]
+    run("resolve", "p.vol:/x", "source=b")
+    assert run("adopt", "p.vol")[0] == 0
     assert [os.readlink(f"{disk}/x") for disk in "ab"] == ["new", "new"]

@@ -71,7 +71,7 @@ def test_a_photo_that_is_renamed_on_one_disk_is_adopted_as_a_file_of_its_own(new
         vol.makedirs("/trip/day")
         vol.write_bytes("/trip/one.jpg", b"precious")
     Path("red/trip/one.jpg").rename(Path("red", new))
-    main(["heal", "--adopt", "home.vol"])
+    main(["adopt", "home.vol"])
     with volgraph.open_sync("home.vol") as vol:
         vol.write_bytes("/trip/one.jpg", b"new")
         others = [f"{at}/{name}" for at, _, names in vol.walk("/") for name in names if name != "one.jpg"]
@@ -82,18 +82,18 @@ def test_the_adoption_of_two_different_files_of_one_name_tells_the_conflict(run:
     Path("red/one.jpg").write_bytes(b"red")
     Path("blue/one.jpg").write_bytes(b"of the blue disk")
 
-    status, told = run("heal", "--adopt", "home.vol")
+    status, told = run("adopt", "home.vol")
 
     assert status == 1
     assert "1 in conflict" in told
-    assert "heal --resolve source=blue home.vol:/one.jpg" in told
+    assert "resolve home.vol:/one.jpg source=blue" in told
 
 
 # --- a mirror that lacks a copy --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    "command", ["drain home.vol twice", "balance --fewer-copies home.vol", "heal --lost --discard", "heal --adopt"]
+    "command", ["drain home.vol twice", "balance --fewer-copies home.vol", "lost --discard", "adopt"]
 )
 def test_nothing_is_decided_by_a_mirror_whose_newer_disk_may_be_away(run: Run, command: str) -> None:
     only_the_older_copy_is_here()
@@ -134,9 +134,9 @@ def test_a_heal_does_not_go_by_names_whose_newer_copy_may_be_away(run: Run) -> N
     status, told = run("heal", "home.vol")
     assert status == 1
     assert "not checked: names is running without blue" in told
-    assert "heal --forget blue home.vol" in told
+    assert "forget home.vol blue" in told
     assert "SPEC" not in told + run("heal", "--format", "json", "home.vol")[1]
-    assert "--adopt" not in told
+    assert "volgraph adopt" not in told
     assert "--discard" not in told
     assert disks_with("here.txt") == {"black"}
 
@@ -148,8 +148,8 @@ def test_a_mirror_is_drained_once_its_dead_disk_is_forgotten(run: Run) -> None:
     put(a_jpg=b"a")
     shutil.rmtree("blue")
     write_spec("*.jpg:black")
-    assert "heal --forget blue" in run("drain", "home.vol", "twice")[1]
-    assert run("heal", "--forget", "blue", "home.vol")[0] == 0
+    assert "forget home.vol blue" in run("drain", "home.vol", "twice")[1]
+    assert run("forget", "home.vol", "blue")[0] == 0
     assert run("drain", "home.vol", "twice")[0] == 0
     assert Path("black/a.jpg").read_bytes() == b"a"
 
@@ -164,7 +164,7 @@ def test_a_file_whose_copies_differ_unseen_stays_on_its_mirror(run: Run, command
 
     put("red", b"GOOD")
     put("blue", b"GOOD")
-    assert run("heal", "--adopt", "home.vol")[0] == 0
+    assert run("adopt", "home.vol")[0] == 0
     put("red", b"G#OD")  # bit rot
 
     status, told = run(*command.split())
@@ -235,10 +235,10 @@ def test_a_heal_counts_the_files_of_a_new_pattern_and_sees_when_they_are_gone(ru
 def test_a_single_disk_gets_a_twin(run: Run, copies: tuple[str, str]) -> None:
     put(a_txt=b"a")
     write_spec(single="second", more=volume("second", "cluster/afr", {}, *copies))
-    assert "heal --accept white" in run("status", "home.vol")[1]
+    assert "accept home.vol white" in run("status", "home.vol")[1]
     put(b_txt=b"b")
-    assert run("heal", "--accept", "white", "home.vol")[0] == 0
-    assert run("heal", "--forget", "black", "home.vol")[0] == 1
+    assert run("accept", "home.vol", "white")[0] == 0
+    assert run("forget", "home.vol", "black")[0] == 1
 
     assert run("status", "--check", "home.vol")[0] == 0
     os.rename("black", "black.away")
@@ -253,12 +253,12 @@ def test_the_files_are_named_that_go_back_in_time_with_a_restored_disk(run: Run)
     shutil.rmtree("black")
     os.rename("backup", "black")
 
-    (line,) = [line for line in run("heal", "--accept", "black", "home.vol")[1].splitlines() if "older" in line]
+    (line,) = [line for line in run("accept", "home.vol", "black")[1].splitlines() if "older" in line]
     assert line.startswith("older        /a.txt  on black  (3 bytes of ")
     assert "the volume had 16 bytes" in line
 
 
-@pytest.mark.parametrize("words", [("heal",), ("heal", "--lost")])
+@pytest.mark.parametrize("words", [("heal",), ("lost",)])
 def test_a_heal_beside_a_program_tells_of_a_disk_that_is_away(run: Run, words: tuple[str, ...], tmp_path: Path) -> None:
     put(a_txt=b"a")
     os.rename("black", "black.away")
@@ -272,9 +272,9 @@ def test_an_empty_mount_point_in_place_of_a_forgotten_disk_holds_nothing_up(run:
     put(a_jpg=b"a")
     shutil.rmtree("blue")
     os.mkdir("blue")
-    assert "heal --forget blue" in run("heal", "--adopt", "home.vol")[1]
-    assert run("heal", "--forget", "blue", "home.vol")[0] == 0
-    assert "0 discarded" in run("heal", "--lost", "--discard", "home.vol")[1]
+    assert "forget home.vol blue" in run("adopt", "home.vol")[1]
+    assert run("forget", "home.vol", "blue")[0] == 0
+    assert "0 discarded" in run("lost", "--discard", "home.vol")[1]
 
 
 def test_one_disk_does_not_stand_for_its_mirror_until_a_person_says_so(run: Run) -> None:
@@ -284,8 +284,8 @@ def test_one_disk_does_not_stand_for_its_mirror_until_a_person_says_so(run: Run)
 
     assert run("cat", "home.vol:/edited.jpg")[0] == 1
     assert "only one replica of the mirror twice" in run("status", "home.vol")[1]
-    assert run("heal", "--lost", "--discard", "home.vol")[0] == 1
-    told = run("heal", "--accept", "red", "home.vol")[1]
+    assert run("lost", "--discard", "home.vol")[0] == 1
+    told = run("accept", "home.vol", "red")[1]
     assert "older        /edited.jpg" in told
     assert "lost         /new.jpg" in told
     assert run("cat", "home.vol:/edited.jpg") == (0, "old")
@@ -319,8 +319,8 @@ def test_a_twin_that_was_first_used_without_the_disk_is_put_right_by_the_command
     run("heal", "--info", "home.vol")
     os.system("rm -r black; mv black.away black")
 
-    assert "heal --accept black" in run("status", "home.vol")[1]
-    assert run("heal", "--accept", "black", "home.vol")[0] == 0
+    assert "accept home.vol black" in run("status", "home.vol")[1]
+    assert run("accept", "home.vol", "black")[0] == 0
     assert run("status", "--check", "home.vol") == (0, "")
     assert Path("white/a.txt").read_bytes() == b"a"
 
@@ -343,7 +343,7 @@ def test_a_mirrored_namespace_follows_the_resolution_of_a_conflict(run: Run, rul
             os.rename(f"{disk}.away", disk)
     assert run("heal", "home.vol")[0] == 1
 
-    status, output = run("heal", "--resolve", rule, "home.vol:/file")
+    status, output = run("resolve", "home.vol:/file", rule)
 
     assert status == 0, output
     assert run("heal", "home.vol")[0] == 0

@@ -208,7 +208,7 @@ def test_saved_spec_serves_status_heal_and_keep_while_the_stack_is_open(root, fa
         assert command_process("status", "--check", spec, *options, cwd=ROOT).returncode == 0
 
         (root / "b/hello").unlink()
-        assert command_process("heal", "--verify", spec, *options, cwd=ROOT).returncode == 0
+        assert command_process("scrub", spec, *options, cwd=ROOT).returncode == 0
         assert stored(root, "hello") == {vol.read_bytes("/hello")}
 
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}

@@ -261,7 +261,7 @@ def test_volgraph_keep_learns_from_the_clients_which_replica_is_stale(
             wait_until(lambda: vol.read_bytes("/f") != b"new", "a is found missing")
         assert caught.value.errno == errno.ENOTCONN
         if way_out == "it is forgotten":
-            assert command("heal", "--forget", "a", "--anyway", spec).returncode == 0
+            assert command("forget", "--anyway", spec, "a").returncode == 0
         else:
             (tmp_path / "a.away").rename(tmp_path / "a")
         wait_until(lambda: vol.graph.top.state is State.UP, "the volume is up")

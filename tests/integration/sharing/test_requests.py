@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import re
 import socket
 import struct
 from collections.abc import Iterator
@@ -117,7 +118,7 @@ def test_a_malformed_version_of_a_conflict_is_an_error(version: list) -> None:
 
 
 def test_the_remedies_of_a_pool_travel_as_data_and_as_text_to_a_released_client() -> None:
-    remedies = (Remedy("if b is lost", ("volgraph", "heal", "--forget", "b", "{spec}")),)
+    remedies = (Remedy("if b is lost", ("volgraph", "forget", "{spec}", "b")),)
     findings = [Finding("failed", b"/", note="not checked", remedies=remedies)]
     moved = MigrationReport(left=[Unmoved(b"/", "stale", remedies)])
     for name, result in (("look_over", findings), ("balance", moved)):
@@ -126,8 +127,8 @@ def test_the_remedies_of_a_pool_travel_as_data_and_as_text_to_a_released_client(
 
     ((_, _, _, note),) = REQUESTS["look_over"].result.encoder(1)(findings)
     ((_, why),) = REQUESTS["balance"].result.encoder(1)(moved)[-1]
-    assert "--forget b" in note
-    assert "--forget b" in why
+    assert re.search(r"volgraph forget \S+ b\b", note)
+    assert re.search(r"volgraph forget \S+ b\b", why)
 
 
 @pytest.mark.parametrize(("line", "stopped"), [(b"", False), (b"7 (a) T) S 1", False), (b"7 (a) T 1", True)])

@@ -215,7 +215,7 @@ def test_the_owner_heals_for_others(spec: str, tmp_path: Path) -> None:
         healed = command("heal", spec)
         assert "/missed" in healed.stdout, healed
         assert healed.returncode == 0
-        wrong = command("heal", "--accept", "x", spec)
+        wrong = command("accept", spec, "x")
         assert (wrong.returncode, "'x'" in wrong.stderr) == (1, True)
     assert (tmp_path / "b/missed").read_bytes() == b"text"
 
@@ -240,7 +240,7 @@ def test_a_new_disk_is_filled_beside_a_program(spec: str, owner: Program, tmp_pa
     """It fills the folder that stands there now, and not the old one, which the owner has open."""
     (tmp_path / "b").rename(tmp_path / "away")
     (tmp_path / "b").mkdir()
-    filled = command("heal", "--accept", "b", spec)
+    filled = command("accept", spec, "b")
     assert filled.returncode == 0, filled
     assert (tmp_path / "b/hello").read_bytes() == b"hello"
     assert command("status", spec).stdout.startswith("healthy")

@@ -145,14 +145,14 @@ def test_a_mirror_of_two_real_disks_of_which_one_is_mounted_wrong_and_then_repla
         mount -t tmpfs -o size=9M a a && mount -t tmpfs -o size=9M b disk && mount --bind disk b || exit 77
         mkdir a/photos b/photos && {volgraph} cp f m.vol:/ || exit 1
         umount b && mkdir b/photos && mount --bind disk b/photos || exit 77
-        {volgraph} heal --accept b m.vol && echo "accepted the wrong folder"
+        {volgraph} accept m.vol b && echo "accepted the wrong folder"
         {volgraph} status m.vol
         umount b/photos && mount --bind disk b && {volgraph} status --check m.vol && echo "all is well"
         umount b && rmdir b/photos
-        {volgraph} heal --accept b m.vol && echo "accepted the mount point"; ls -A b
+        {volgraph} accept m.vol b && echo "accepted the mount point"; ls -A b
         mount -t tmpfs -o size=9M new b || exit 77
         {volgraph} heal m.vol
-        {volgraph} heal --accept b m.vol; cat b/photos/f
+        {volgraph} accept m.vol b; cat b/photos/f
     """
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     command = ["unshare", "-m", "sh", "-c", script]
@@ -166,5 +166,5 @@ def test_a_mirror_of_two_real_disks_of_which_one_is_mounted_wrong_and_then_repla
     assert "accepted" not in done.stdout
     assert "all is well\n" in done.stdout
     assert f"the disk at {tmp_path}/b is empty" in done.stdout
-    assert "run: volgraph heal --accept b m.vol\n" in done.stdout
+    assert "run: volgraph accept m.vol b\n" in done.stdout
     assert done.stdout.endswith("precious")

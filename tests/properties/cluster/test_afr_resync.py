@@ -15,6 +15,7 @@ from tests.support.cluster.identity_bench import disks, mirror_of_stores, reject
 from tests.support.storage.memory_stores import copied
 from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Graph, State, Translator, fail
 from volgraph.graph.admin import Diagnosable, find
+from volgraph.graph.status import SPEC
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.membership.state import Reject
 from volgraph.translators.cluster.unify import Unify
@@ -42,7 +43,10 @@ async def advice(afr: Translator) -> list[tuple[str, str]]:
     """Return the code and the command of each problem that takes I/O to find."""
     source = find(afr, Diagnosable)
     assert source is not None
-    return [(each.code, " ".join(each.remedies[0].argv[1:-1])) for each in await source.investigate()]
+    return [
+        (each.code, " ".join(word for word in each.remedies[0].argv[1:] if word != SPEC))
+        for each in await source.investigate()
+    ]
 
 
 async def full(count: int) -> list[MemoryStore]:
@@ -207,7 +211,7 @@ async def test_another_program_hears_that_a_copy_is_being_filled() -> None:
 
 
 async def test_two_programs_may_complete_one_copy() -> None:
-    """`volgraph heal --accept` beside `volgraph keep`: the second one to end finds nothing left to do."""
+    """`volgraph accept` beside `volgraph keep`: the second one to end finds nothing left to do."""
     stores = await half_filled()
     async with mirror_of_stores(stores) as one, mirror_of_stores(stores) as other:
         assert (await afr_of(one).heal()).clean
@@ -237,7 +241,7 @@ async def test_a_person_is_told_if_an_acceptance_was_broken_off() -> None:
     assert await filled_until_killed(stores, "b1", steps=2)
     async with mirror_of_stores(stores) as bench:
         assert (await afr_of(bench).heal()).clean
-        assert await advice(afr_of(bench)) == [("resyncing", "heal --accept b1")]
+        assert await advice(afr_of(bench)) == [("resyncing", "accept b1")]
         await afr_of(bench).accept("b1")
         assert (await afr_of(bench).heal()).clean
         assert await advice(afr_of(bench)) == []

@@ -158,8 +158,8 @@ async def check_disk_replacement(model):
     async with stack.opened() as vol:
         for each in stack.volumes:
             remedies = [remedy for finding in (await each.health()).findings for remedy in finding.remedies]
-            if commands := [remedy.argv for remedy in remedies if "--accept" in remedy.argv and not remedy.host]:
-                await each.heal(accept=commands[0][commands[0].index("--accept") + 1])
+            if commands := [remedy.argv for remedy in remedies if "accept" in remedy.argv and not remedy.host]:
+                await each.heal(accept=commands[0][-1])
         await assert_heals(vol)
     with stack.offline(stack.replica(1)):
         async with model.opened():

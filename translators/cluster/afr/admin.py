@@ -406,7 +406,7 @@ async def _require_no_older_replicas(afr: Assembly, name: str) -> None:
             errno.ENODATA,
             f"{name} is not accepted: {' and '.join(older)} would lack changes that only the former disk of {name} has",
             Remedy("bring that disk back"),
-            _heal("only if it is lost for good, or was restored", "--accept", name, "--anyway"),
+            Remedy.run("only if it is lost for good, or was restored", "accept", name, "--anyway"),
         )
 
 
@@ -428,7 +428,7 @@ def _require_own_place(afr: Assembly, name: str) -> None:
             errno.ENODATA,
             f"{name} is not accepted: it would replace the replica that was called {former}",
             Remedy(f"if another machine has {former}, remove {name} from {SPEC}: two machines cannot mirror a server"),
-            _heal(f"if {name} is meant to replace it", "--accept", name, "--anyway"),
+            Remedy.run(f"if {name} is meant to replace it", "accept", name, "--anyway"),
         )
 
 
@@ -448,12 +448,12 @@ def _foreign_disk(afr: Assembly, name: str, disk: Foreign) -> OSError:
             errno.ENOTEMPTY,
             f"{fact}; {disk.source}, which would fill it, has only {files(disk.source_files)}",
             Remedy(f"if the disk of {disk.source} is not mounted, mount it"),
-            _heal(f"to fill {disk.source} from {name} instead", "--accept", disk.source, "--join"),
+            Remedy.run(f"to fill {disk.source} from {name} instead", "accept", disk.source, "--join"),
         )
     return refusal(
         errno.ENOTEMPTY,
         fact,
         Remedy("if it is the wrong disk, put the right one in"),
-        _heal(f"to merge its files into {afr.name}", "--accept", name, "--join"),
+        Remedy.run(f"to merge its files into {afr.name}", "accept", name, "--join"),
         Remedy(f"to fill {name} without them, move them away or use a new directory: they may be the only copies"),
     )

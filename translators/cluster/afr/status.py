@@ -175,7 +175,7 @@ class AfrStatus(Diagnosable):
                     yield heal_command(f"if the disk of {name} is not mounted, mount it; then")
                 else:
                     yield Remedy(f"if the disk of {name} is not mounted, mount it")
-                yield heal_command(f"only if the disk of {name} was replaced, to fill the new one", "--accept", name)
+                yield Remedy.run(f"only if {name} is a new replica or has a new disk, to fill it", "accept", name)
             case Reject.BLANK:
                 yield Remedy(f"mount the disk of {name}, or bring another replica back online")
             case Reject.FOREIGN:
@@ -190,33 +190,29 @@ class AfrStatus(Diagnosable):
                 yield check_again(f"{swap}; then")
             case Reject.CLONE:
                 yield Remedy(f"if {name} and {peer} reach the same disk, correct {SPEC}")
-                yield heal_command(f"only if {name} has a disk of its own", "--accept", name)
+                yield Remedy.run(f"only if {name} has a disk of its own", "accept", name)
             case Reject.SAME_BRICK:
                 yield check_again(f"correct the host, port or directory of {name} or {peer} in {SPEC}; then")
             case Reject.REMOVED:
-                yield heal_command(
-                    f"to merge {name} with the others and list conflicts ({RESURRECTS})", "--accept", name
-                )
+                yield Remedy.run(f"to merge {name} with the others and list conflicts ({RESURRECTS})", "accept", name)
             case Reject.SUPERSEDED:
                 yield Remedy(f"put the newer disk in the place of {name}, or update {SPEC} if it is out of date")
                 if has_source or lost:
-                    yield heal_command(
-                        f"only if this disk is to replace the newer one ({RESURRECTS})", "--accept", name
-                    )
+                    yield Remedy.run(f"only if this disk is to replace the newer one ({RESURRECTS})", "accept", name)
             case Reject.AMBIGUOUS:
                 yield check_again("remove the older disk; to see which was used last")
             case Reject.ROLLED_BACK if lost:
                 yield Remedy(f"bring back the disk of {self._names(lost, 'or')}, which has the newer state")
             case Reject.ROLLED_BACK:
-                yield heal_command(f"to bring {name} up to date ({RESURRECTS})", "--accept", name)
+                yield Remedy.run(f"to bring {name} up to date ({RESURRECTS})", "accept", name)
             case Reject.INCOMPLETE:
                 marker = members[child].resync
                 sources = marker.sources if marker else ()
                 yield Remedy(f"bring {' and '.join(sources) or 'another replica'} back online, and heal")
                 if sources:
-                    yield heal_command(f"only if {' and '.join(sources)} is lost for good", "--forget", sources[0])
+                    yield Remedy.run(f"only if {' and '.join(sources)} is lost for good", "forget", sources[0])
             case Reject.UNREADABLE | Reject.UNWRITABLE:
-                yield heal_command(f"if {name} is to be filled from the other replicas", "--accept", name)
+                yield Remedy.run(f"if {name} is to be filled from the other replicas", "accept", name)
             case Reject.BUG:
                 yield Remedy("fix the translator and restart the process; the disk needs no repair")
 
@@ -235,7 +231,7 @@ class AfrStatus(Diagnosable):
                 remedies = [check_again(f"bring the disk or server of {others} back online; then")]
                 if len(newer) == 1:
                     lost = f"only if {others} is lost for good, along with the changes that only it has"
-                    remedies.append(heal_command(lost, "--forget", others))
+                    remedies.append(Remedy.run(lost, "forget", others))
                 yield Problem("outdated", name, f"it lacks changes that {others} has", (*remedies,), Impact.QUARANTINED)
 
     def _unmet_needs(self, member: Member) -> list[Sequence[str]]:
@@ -249,7 +245,7 @@ class AfrStatus(Diagnosable):
     def _removed(self) -> Iterator[Problem]:
         for child in filter(self.monitor.is_forgotten, range(len(self.afr.children))):
             name = self._name(child)
-            remedies = Remedy(f"remove {name} from {SPEC}"), heal_command(f"if {name} is found again", "--accept", name)
+            remedies = Remedy(f"remove {name} from {SPEC}"), Remedy.run(f"if {name} is found again", "accept", name)
             yield Problem(Code.FORGOTTEN, name, "it was forgotten", remedies, Impact.QUARANTINED)
 
     def fenced(self) -> Iterator[Problem]:
@@ -259,7 +255,7 @@ class AfrStatus(Diagnosable):
     def unconfigured(self) -> Iterator[Problem]:
         for name in map(self._name, sorted(self.afr.replicas.left_out)):
             update = Remedy(f"if {SPEC} is out of date, get the current one")
-            forget = heal_command(f"only if {name} is lost for good", "--forget", name)
+            forget = Remedy.run(f"only if {name} is lost for good", "forget", name)
             fact = f"replica {name} is not in this spec and may have newer files"
             yield Problem(Code.LEFT_OUT, name, fact, (update, forget))
 
@@ -326,8 +322,8 @@ class AfrStatus(Diagnosable):
     def _join(self, child: int, sources: Collection[int]) -> Iterator[Remedy]:
         name = self._name(child)
         yield Remedy(f"if the disk of {name} is not mounted, mount it")
-        yield heal_command(
-            f"otherwise, to fill {name} from {self._names(sources)} and keep its files", "--accept", name, "--join"
+        yield Remedy.run(
+            f"otherwise, to fill {name} from {self._names(sources)} and keep its files", "accept", name, "--join"
         )
 
     def _resyncing(self) -> Iterator[Problem]:
@@ -335,7 +331,7 @@ class AfrStatus(Diagnosable):
         for member in self._members:
             if (marker := member.resync) is not None and not marker.is_outdated:
                 name = member.name
-                resume = heal_command("to continue", *(() if marker.all_blamed else ("--accept", name)))
+                resume = Remedy.run("to continue", *(("heal",) if marker.all_blamed else ("accept", name)))
                 yield Problem("resyncing", self.afr.name, f"the resync of replica {name} is unfinished", (resume,))
 
     async def _unrecorded_differences(self) -> list[Problem]:
@@ -355,12 +351,12 @@ class AfrStatus(Diagnosable):
             return []
         if empty := [self._name(child) for child in names if not names[child]]:
             fact = f"is empty, and {self._name(full)} is not"
-            fill = {name: heal_command(f"to fill {name} from the other replicas", "--accept", name) for name in empty}
+            fill = {name: Remedy.run(f"to fill {name} from the other replicas", "accept", name) for name in empty}
             return [Problem("empty", afr.name, f"replica {name} {fact}", (fill[name],)) for name in empty]
         for child, has in names.items():
             if has != names[full] and await _still_differ(afr, child, full, has ^ names[full]):
                 fact = f"replicas {self._names((child, full))} have different directory entries"
-                verify = heal_command("to compare all files and give each replica what it lacks", "--verify")
+                verify = Remedy.run("to compare all files and give each replica what it lacks", "scrub")
                 return [Problem("entries-differ", afr.name, fact, (verify,))]
         if not await NumberOfCopies(afr).is_settled():
             apply = heal_command("to create the missing copies and then remove the surplus ones")

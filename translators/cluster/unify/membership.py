@@ -313,7 +313,7 @@ async def _refuse_older_namespace(members: Members, roots: Roots) -> None:
     """Raise EIO if the namespace is older than a disk.
 
     An outdated namespace would hide new files, undo renames, and remove files for backlog entries that were already
-    replayed. An empty namespace is not rejected here, so that `heal --adopt` can rebuild it.
+    replayed. An empty namespace is not rejected here, so that `adopt` can rebuild it.
     """
     if roots.is_namespace_older and not await is_empty(members.namespace, members.own_call()):
         raise problems.as_error(errno.EIO, problems.older_namespace(members.name))

@@ -21,11 +21,11 @@ def mount(name: str) -> Remedy:
 
 
 def accept(name: str, purpose: str = "only if the old disk is lost for good") -> Remedy:
-    return run(purpose, "heal", "--accept", name)
+    return Remedy.run(purpose, "accept", name)
 
 
 def forget(name: str) -> Remedy:
-    return run(f"only if {name} is lost for good", "heal", "--forget", name)
+    return Remedy.run(f"only if {name} is lost for good", "forget", name)
 
 
 def as_error(code: int, problem: Problem) -> OSError:
@@ -102,13 +102,13 @@ class Quarantine:
 
 
 def lost_namespace(pool: str, child: str) -> Problem:
-    adopt = run("for a new pool, or if the namespace is lost for good", "heal", "--adopt")
+    adopt = Remedy.run("for a new pool, or if the namespace is lost for good", "adopt")
     remedies = Remedy("mount the disk that has the namespace"), adopt
     return Problem("namespace-lost", pool, f"the namespace of {pool} is empty, but {child} has files", remedies)
 
 
 def older_namespace(pool: str) -> Problem:
-    adopt = run("if that one is lost, replace this namespace with an empty directory", "heal", "--adopt")
+    adopt = Remedy.run("if that one is lost, replace this namespace with an empty directory", "adopt")
     remedies = Remedy("mount the namespace that was used last"), adopt
     return Problem("namespace-rolled-back", pool, f"the namespace of {pool} is older than its disks", remedies)
 
@@ -120,7 +120,7 @@ def swapped_namespace(pool: str, child: str, namespace: str) -> Problem:
 
 def blank_namespace(name: str) -> Problem:
     """The namespace is offline on a blank disk. A running client does not adopt an empty directory."""
-    adopt = run(f"only if the disk of {name} is lost for good, stop all clients of the volume", "heal", "--adopt")
+    adopt = Remedy.run(f"only if the disk of {name} is lost for good, stop all clients of the volume", "adopt")
     return Problem(Code.BLANK, name, f"the namespace {name} has a blank disk", (adopt,), Impact.OFFLINE)
 
 

@@ -309,7 +309,7 @@ class Follower(Following, Diagnosable):
             touch = Remedy("if the file is right, as after a write through mmap, touch it to have it sent")
             return Remedy("to compare it with the off-site copy", restore), touch
         if cause == EMPTIED:
-            accept = Remedy("otherwise, to fill it again", ("volgraph", "heal", "--accept", name, SPEC))
+            accept = Remedy.run("otherwise, to fill it again", "accept", name)
             return Remedy("if its disk is not mounted, mount it"), accept
         return (RESTORE,) if cause == NOT_OWNER else ()
 

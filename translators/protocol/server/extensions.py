@@ -340,10 +340,12 @@ async def _status_xattr(volume: Translator) -> Xattrs:
 
 
 async def _status(volume: Translator) -> bytes:
+    from volgraph.graph.status.compat import CLI_VERSION
     from volgraph.graph.status.probe import query  # imported late: few servers are asked
     from volgraph.graph.status.tree import node_as_json
 
-    return json.dumps(node_as_json(attrs.evolve(await query(volume), spec=_spec_words(volume)))).encode()
+    status = attrs.evolve(await query(volume), spec=_spec_words(volume), cli_version=CLI_VERSION)
+    return json.dumps(node_as_json(status)).encode()
 
 
 def _spec_words(volume: Translator) -> tuple[str, ...]:

@@ -296,13 +296,13 @@ async def _undelete(folder: Path, params: Params, verdicts: Verdicts) -> None:
     path, replicas = f"/{name}", [folder / brick / name for brick in ("near", "far")]
     async with open(parse(MIRROR + TRASH, SPEC.name, params=params)) as volume:
         await volume.write_bytes(path, text)
-        _typed(path=path, command="rm")
+        _typed("rm", path=path)
         await volume.unlink(path)
         verdicts.check("the file is gone from both bricks", [str(each) for each in replicas if each.exists()])
-        _typed("list", command="trash")
+        _typed("trash", "list")
         for item in await volume.list_trash():
             say(f"   {item.path}  ({item.size} bytes, now at {item.location})")
-        _typed("restore", path=path, command="trash")
+        _typed("trash", "restore", path=path)
         await volume.restore_trash(path)
     verdicts.check("the file is back on both bricks", [wrong for each in replicas for wrong in _lacking(each, text)])
 
@@ -376,9 +376,9 @@ async def _add_replica(folder: Path, server: Server, verdicts: Verdicts) -> None
         except OSError as error:
             errors.append(str(error))
 
-    async def command(name: str, *options: str, settings: Sequence[str] = ()) -> None:
-        _typed(*options, command=name)
-        line = [sys.executable, "-m", "volgraph", name, *options, *settings, SPEC.name]
+    async def command(name: str, *operands: str, settings: Sequence[str] = ()) -> None:
+        _typed(name, after=" ".join(operands))
+        line = [sys.executable, "-m", "volgraph", name, *settings, SPEC.name, *operands]
         result = await anyio.run_process(line, cwd=folder, stderr=subprocess.STDOUT, check=False)
         facts = [each for each in os.fsdecode(result.stdout).splitlines() if not each.startswith("hint:")]
         say(_indented("\n".join(facts[-NAMES_SHOWN:])))
@@ -393,7 +393,7 @@ async def _add_replica(folder: Path, server: Server, verdicts: Verdicts) -> None
         spec.write_text(THIRD + MIRROR.replace("near far", "near far third"))
         say("   the spec now has a brick `third`, and `subvolumes near far third`")
         await command("reload")
-        await command("heal", "--accept", "third", settings=[f"--set={key}={value}" for key, value in params.items()])
+        await command("accept", "third", settings=[f"--set={key}={value}" for key, value in params.items()])
         done.set()
     verdicts.check(f"the writer saw no error in {len(lines)} writes", errors)
     verdicts.check("the new replica has every line", _lacking(folder / "third/journal", b"".join(lines)))
@@ -405,7 +405,7 @@ async def _staying(
     folder: Path, port: int, command: str, *options: str, directory: Path | None = None
 ) -> AsyncIterator[BackgroundCommand]:
     (folder / SPEC.name).write_text(MIRROR)
-    _typed(*options, command=command, directory=directory)
+    _typed(command, *options, after=directory.name if directory else "")
     settings = (f"--set=dir={folder}", f"--set=port={port}")
     places = [str(folder / SPEC.name), *([] if directory is None else [str(directory)])]
     async with _running(command, *options, *settings, *places) as running:
@@ -432,17 +432,17 @@ async def _by_hand(volume: Volume, folder: Path, path: str, verdicts: Verdicts) 
     edited = b"edited by hand\n" + before
     near.write_bytes(edited)
     near.with_name("by-hand").write_bytes(b"a new file\n")
-    _typed("--verify")
+    _typed("scrub")
     await volume.heal(verify=True)
     verdicts.check("the new file is on both disks", _lacking(far.with_name("by-hand"), b"a new file\n"))
     verdicts.check("the edited file cannot be opened until the conflict is resolved", await _usable(volume, path))
 
     step("The conflict is listed, with the commands that resolve it")
-    _typed("--info")
+    _typed("heal", "--info")
     report = await volume.pending()
     _say_report(report)
     verdicts.check("both versions are listed", _unlisted(report, path, (near, far)))
-    _typed("--resolve", "source=near", path=path)
+    _typed("resolve", path=path, after="source=near")
     _say_report(await volume.heal(path, resolve="source=near"))
     verdicts.check("both disks have the edited file", _lacking(far, edited))
     beside = next(far.parent.glob(f"{far.stem}.conflict-far-*"), far)
@@ -450,18 +450,18 @@ async def _by_hand(volume: Volume, folder: Path, path: str, verdicts: Verdicts) 
 
     step("Edit it out of band again: this time the mirror knows that only one replica has changed")
     near.write_bytes(b"once more " + edited)
-    _typed(path=path, command="cat")
+    _typed("cat", path=path)
     read = await volume.read_bytes(path)
     verdicts.check("whoever reads the file gets the edit", [] if read == near.read_bytes() else [f"{path}: old bytes"])
     verdicts.check("the other replica has the edit too", _lacking(far, read))
 
     step("A disk changes one bit of a file, and reports no error")
     _flip(far)
-    _typed("--verify", path=path)
+    _typed("scrub", path=path)
     report = await volume.heal(path, verify=True)
     _say_report(report)
     verdicts.check("the damage is found, though size and time are the same", _unlisted(report, path, (near, far)))
-    _typed("--resolve", "source=near", "--discard", path=path)
+    _typed("resolve", "--discard", path=path, after="source=near")
     await volume.heal(path, resolve="source=near", discard=True)
     verdicts.check("both bricks hold the same", differences(folder / "near", folder / "far"))
 
@@ -475,9 +475,8 @@ async def _unlike(volume: Volume, verdict: str) -> list[str]:
     return [] if health.verdict == verdict else [f"it says {health.verdict}, not {verdict}"]
 
 
-def _typed(*options: str, path: str = "", command: str = "heal", directory: Path | None = None) -> None:
-    last = "" if directory is None else f" {directory.name}"
-    say(f"   $ {' '.join(('volgraph', command, *options))} {SPEC.name}{path and ':' + path}{last}")
+def _typed(*words: str, path: str = "", after: str = "") -> None:
+    say(f"   $ {SPEC.command(*words, path=path, after=after)}")
 
 
 def _say_report(report: HealReport) -> None:

@@ -83,7 +83,7 @@ class Demo:
             self._files[f"films/{number}.mkv"] = data = os.urandom(50_000)
             (self._folder / f"c/films/{number}.mkv").write_bytes(data)
         self._write_spec(spec(DISKS, DISKS))
-        await self._volgraph("heal", "--adopt", "pool.vol")
+        await self._volgraph("adopt", "pool.vol")
         await self._volgraph("ls", "pool.vol:/films")
         await self._check_files("the films are in the tree")
 

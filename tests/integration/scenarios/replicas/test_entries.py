@@ -1,6 +1,7 @@
 """Names that not every copy has."""
 
 import os
+import re
 import shutil
 from collections import Counter
 from contextlib import suppress
@@ -198,7 +199,7 @@ def test_a_disk_that_was_emptied_in_place_is_no_whole_copy(left: str, a: Path, b
         vol.listdir("/")
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"old"
-        assert "heal --accept b" in vol.status().health[0]
+        assert re.search(r"volgraph accept \S+ b\b", vol.status().health[0])
         assert vol.heal(accept="b").clean
     assert common(a, b) == {"x": b"old", ".hidden": b"old"}
 

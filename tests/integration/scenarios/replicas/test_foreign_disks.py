@@ -55,7 +55,7 @@ def test_it_is_refused_with_whose_it_is_and_what_to_do(taken: str, a: Path, b: P
     assert refusal.value.strerror.startswith(
         f"b is not accepted: the disk belongs to another mirror, {taken} (replicas left, b), and has 2 files"
     )
-    assert ("volgraph", "heal", "--accept", "b", "--join") in [each.argv[:5] for each in remedies_of(refusal.value)]
+    assert ("accept", "--join", "b") in [each.argv[1:3] + each.argv[-1:] for each in remedies_of(refusal.value)]
     b.rename(b.with_name("theirs"))
     b.mkdir()
     accepted(a, b)

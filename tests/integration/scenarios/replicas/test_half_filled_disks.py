@@ -1,7 +1,8 @@
-"""`heal --accept` is killed before the new disk is full, and then the good disk is taken away."""
+"""`accept` is killed before the new disk is full, and then the good disk is taken away."""
 
 from __future__ import annotations
 
+import re
 import shutil
 import signal
 import subprocess
@@ -59,14 +60,14 @@ def half_filled(request: pytest.FixtureRequest, tmp_path: Path, a: Path, b: Path
 @pytest.mark.usefixtures("half_filled")
 def test_it_does_not_serve_alone_and_says_what_to_do(a: Path, b: Path, run: Run) -> None:
     with away(a):
-        for command in (("ls", "m.vol:/trip"), ("heal", "m.vol"), ("heal", "--accept", "b", "m.vol")):
+        for command in (("ls", "m.vol:/trip"), ("heal", "m.vol"), ("accept", "m.vol", "b")):
             status, said = run(*command)
             assert status == 1
-            assert "heal --forget a" in said
+            assert re.search(r"volgraph forget \S+ a\b", said)
         assert "resync from a is unfinished" in run("ls", "m.vol:/trip")[1]
         status, said = run("status", "m.vol")
         assert status == 1
-        assert printed_commands(said)[-2:] == ["volgraph heal m.vol", "volgraph heal --forget a m.vol"]
+        assert printed_commands(said)[-2:] == ["volgraph heal m.vol", "volgraph forget m.vol a"]
     assert run("heal", "m.vol")[0] == 0
     assert files(b) == files(a) == FILES
     with away(a):
@@ -76,8 +77,8 @@ def test_it_does_not_serve_alone_and_says_what_to_do(a: Path, b: Path, run: Run)
 @pytest.mark.usefixtures("half_filled")
 def test_what_is_there_can_be_used_once_the_good_disk_is_given_up(tmp_path: Path, a: Path, b: Path, run: Run) -> None:
     shutil.rmtree(a)
-    assert run("heal", "--forget", "a", "m.vol")[0] == 1, "a person may not know that the other disk is not full"
-    status, said = run("heal", "--forget", "a", "--anyway", "m.vol")
+    assert run("forget", "m.vol", "a")[0] == 1, "a person may not know that the other disk is not full"
+    status, said = run("forget", "--anyway", "m.vol", "a")
     told = [line.split(maxsplit=1)[1] for line in said.splitlines() if line.startswith("incomplete")]
 
     assert status == 0
@@ -93,16 +94,16 @@ def test_what_is_there_can_be_used_once_the_good_disk_is_given_up(tmp_path: Path
     refused = {name for name in there if run("cat", f"b.vol:/{name}") != (0, there[name].decode())}
     assert {name for name, data in FILES.items() if there[name] != data} <= refused
     for name in refused:
-        assert f"heal --resolve source=b b.vol:/{name}" in run("heal", "--info", "b.vol")[1]
-        assert run("heal", "--resolve", "source=b", f"b.vol:/{name}")[0] == 0
+        assert f"resolve b.vol:/{name} source=b" in run("heal", "--info", "b.vol")[1]
+        assert run("resolve", f"b.vol:/{name}", "source=b")[0] == 0
         assert run("cat", f"b.vol:/{name}") == (0, there[name].decode())
 
 
 @pytest.mark.usefixtures("half_filled")
 def test_a_good_disk_that_was_given_up_by_mistake_brings_everything_back(a: Path, b: Path, run: Run) -> None:
     with away(a):
-        assert run("heal", "--forget", "a", "--anyway", "m.vol")[0] == 0
-    status, said = run("heal", "--accept", "a", "m.vol")
+        assert run("forget", "--anyway", "m.vol", "a")[0] == 0
+    status, said = run("accept", "m.vol", "a")
     assert (status, "conflict " in said) == (0, False), "a whole file wins over half of it"
     assert files(a) == files(b)
     assert {name: files(a)[name] for name in FILES} == FILES

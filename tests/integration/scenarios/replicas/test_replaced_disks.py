@@ -2,6 +2,7 @@
 mount point was here."""
 
 import os
+import re
 import shutil
 from pathlib import Path
 
@@ -71,7 +72,7 @@ def test_it_is_kept_out_at_the_place_of_another_copy_too(a: Path, b: Path, first
 
 
 def command(run: str, a: Path, b: Path) -> Health | None:
-    """`status`, or `heal --accept COPY --join`, as the commands do it: the mirror may be down."""
+    """`status`, or `accept --join SPEC COPY`, as the commands do it: the mirror may be down."""
 
     async def running() -> Health | None:
         async with Graph(disk_mirror(a, b, self_heal_daemon=False)) as graph:
@@ -103,7 +104,7 @@ def test_status_takes_the_disk_of_today_for_the_right_one_though_it_has_fewer_fi
     health = command("status", a, b)
     assert health is not None
     assert "a has 1 file and b has 3 files; a has the later state" in health.sentence
-    assert [each.line for each in health.commands] == ["volgraph status SPEC", "volgraph heal --accept b --join SPEC"]
+    assert [each.line for each in health.commands] == ["volgraph status SPEC", "volgraph accept --join SPEC b"]
 
 
 @pytest.mark.parametrize("accepted", ["a", "b"])
@@ -150,7 +151,7 @@ def test_status_says_first_that_the_disk_may_not_be_mounted(a: Path, b: Path, on
         warnings = vol._portal.call(absences, vol.graph.nodes)
     for problems in (health.findings, warnings):
         assert [(each.code, each.node) for each in problems] == [("blank", "a"), ("may-be-newer", "a")]
-    assert [each.line for each in health.commands] == ["volgraph heal m.vol", "volgraph heal --accept a m.vol"]
+    assert [each.line for each in health.commands] == ["volgraph heal m.vol", "volgraph accept m.vol a"]
     put_back(only_the_old_disk, a)
     assert healed(a, b) == {"photo": b"NEW"}
 
@@ -217,11 +218,11 @@ def test_a_second_machine_does_not_throw_the_first_one_out(tmp_path: Path, run: 
             top = f"volume mirror\n  type cluster/afr\n  subvolumes {name} a\nend-volume\n"
             (tmp_path / f"{name}.vol").write_text(brick.format(name) + a + top)
         assert run("mkdir", f"{laptop}:/d")[0] == 0
-        status, told = run("heal", "--accept", "desk", desk)
+        status, told = run("accept", desk, "desk")
         assert status == (other == "server")
         if status:
             assert "called laptop" in told
-            assert "heal --accept desk --anyway" in told
+            assert re.search(r"volgraph accept --anyway \S+ desk\b", told)
             assert run("status", "--check", laptop)[0] == 0
-            assert run("heal", "--accept", "desk", "--anyway", desk)[0] == 0
+            assert run("accept", "--anyway", desk, "desk")[0] == 0
     assert (tmp_path / "desk/d").is_dir()

@@ -29,5 +29,5 @@ def test_they_leave_the_old_version_whole(tmp_path: Path, a: Path, b: Path) -> N
     assert command_process("ls", "m.vol", cwd=tmp_path).returncode == 0
     subprocess.run([sys.executable, "-c", PROGRAM, "m.vol"], cwd=tmp_path, check=True)
     with away(a):
-        assert command("heal", "--forget", "a", "--anyway", "m.vol", cwd=tmp_path).returncode == 0
+        assert command("forget", "--anyway", "m.vol", "a", cwd=tmp_path).returncode == 0
         assert command("cat", "m.vol:/film", cwd=tmp_path).stdout.encode() == OLD

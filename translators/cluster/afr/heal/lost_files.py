@@ -108,7 +108,7 @@ def _require_online(afr: ReplicaSet, offline: set[int], at_stake: str) -> None:
             errno.ENOTCONN,
             f"replica {name} is offline and may have {at_stake}",
             Remedy(f"bring {name} back; then", ("volgraph", "heal", SPEC)),
-            Remedy(f"only if {name} is lost for good", ("volgraph", "heal", "--forget", name, SPEC)),
+            Remedy.run(f"only if {name} is lost for good", "forget", name),
         )
 
 

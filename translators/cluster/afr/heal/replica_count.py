@@ -213,7 +213,7 @@ async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[
     healing.turn_to(Kind.DATA)
     await healing.refresh()
     if afr.unclean.children or not await contents_seem_alike(healing):
-        raise HealDeferred("its copies differ, or a replica was shut down uncleanly; run volgraph heal --verify first")
+        raise HealDeferred("its copies differ, or a replica was shut down uncleanly; run volgraph scrub first")
     async with healing.locked(Kind.DATA, waits=True):
         away = [*healing.away, *sorted(afr.replicas.left_out)]
         if away:

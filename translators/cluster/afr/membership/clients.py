@@ -32,7 +32,6 @@ from volgraph.translators.storage.base import DOMAIN_PREFIX
 from ..changelog import NO_REPLICAS
 from ..locks.internal import InodeLock
 from ..replica_set import ReplicaSet
-from ..report import heal_command
 from ..superblock import NO_ID, Identity
 
 # --- replica registration ---------------------------------------------------------------------------------------------
@@ -70,7 +69,7 @@ async def require_known_to_all(afr: ReplicaSet, others: Collection[int], new: in
 
 def warn_of_first_release(afr: ReplicaSet, others: Collection[int]) -> None:
     """Before adding or replacing a replica, warn about first-release servers, which do not track client specs."""
-    verify = heal_command("stop all clients that have the old spec; then", "--verify")
+    verify = Remedy.run("stop all clients that have the old spec; then", "scrub")
     for node in (afr.children[number] for number in sorted(others)):
         if any(problem.code == Code.OLD_SERVER for each in children_first(node) for problem in diagnose(each)):
             fact = f"the server of {node.name} runs the first release and cannot detect clients with the old spec"

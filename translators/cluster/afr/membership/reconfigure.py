@@ -39,7 +39,7 @@ from ..quorum import contents_of, naming_full_replica
 from ..read.inspection import ABSENT
 from ..replica_set import ReplicaSet
 from ..replicas import Replicas
-from ..report import difference, heal_command
+from ..report import difference
 from ..scan import find_on, probe, visit_objects, walk
 from ..superblock import NO_ID, Identity, Superblock, Tombstones
 from .admission import agreeing, is_on_no_list, was_removed
@@ -466,7 +466,7 @@ def _resync_sources(afr: ReplicaSet, child: int) -> frozenset[int]:
             f"{afr.name}: {name} cannot be accepted without {', '.join(each.name for each in silent)}, which may have "
             "newer files",
             *_remedies(each for each in problems if each.code == Code.READ_ONLY),
-            heal_command(f"only if {silent[0].name} is lost for good", "--forget", silent[0].name),
+            Remedy.run(f"only if {silent[0].name} is lost for good", "forget", silent[0].name),
         )
     others = agreeing({each: identity for each, identity in current.items() if each != child}, members.online)
     if not others:

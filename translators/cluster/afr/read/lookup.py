@@ -158,7 +158,7 @@ async def _settle_backup(afr: ReplicaSet, loc: Loc, file: Iatt, child: int) -> N
     if file.size <= QUICK_BYTES_MAX:
         await afr.healer.settle(loc.parent, b"")
     if await _still_lacks_gfid(afr, loc, child):
-        raise ReplicasDiffer(f"{afr.name}: the file was replaced out of band; run volgraph heal --verify")
+        raise ReplicasDiffer(f"{afr.name}: the file was replaced out of band; run volgraph scrub")
     await afr.healer.examine(file.gfid)
 
 
@@ -170,7 +170,7 @@ async def _settle_successor(afr: ReplicaSet, loc: Loc, directory: Iatt, child: i
     """
     await afr.healer.settle_location(loc.parent, directory.gfid)
     if await _still_lacks_gfid(afr, loc, child):
-        raise ReplicasDiffer(f"{afr.name}: the directory was replaced out of band; run volgraph heal --verify")
+        raise ReplicasDiffer(f"{afr.name}: the directory was replaced out of band; run volgraph scrub")
 
 
 async def _still_lacks_gfid(afr: ReplicaSet, loc: Loc, child: int) -> bool:

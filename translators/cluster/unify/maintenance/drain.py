@@ -82,7 +82,7 @@ from .migrate import (
 #
 # A killed drain leaves at most a duplicate, which the next drain finds identical and reuses.
 
-GIVE_UP = "heal --forget gives it up along with the disk"
+GIVE_UP = "volgraph forget gives it up along with the disk"
 NOT_READ = f"the disk cannot read it; try fsck, or {GIVE_UP}"
 REPLACED_OUT_OF_BAND = "it was replaced out of band; copy it from the disk to a safe place, then into the volume"
 OLD_COPY = f"the file is lost, and this is an old version; copy it from the disk if you need it, or {GIVE_UP}"
@@ -675,7 +675,7 @@ class Migrator:
                     if held is None and (code := await unreadable_errno(members, self.source, loc)):
                         yield Unmoved(path, UNREADABLE[code])
                     elif held is None or not await is_at(members, members.namespace, held.gfid, Loc(held.gfid)):
-                        yield Unmoved(path, "it is not in the namespace; run heal --adopt to add it")
+                        yield Unmoved(path, "it is not in the namespace; run volgraph adopt to add it")
                     elif held.is_dir:  # a full disk has not applied the rename yet
                         todo.append((held.gfid, path))
                     else:

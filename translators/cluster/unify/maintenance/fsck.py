@@ -642,7 +642,7 @@ class ConsistencyCheck:
 async def free_nameless(members: Members) -> None:
     """Free the space of files that were removed from a disk out of band, as by a script that moves them to another.
 
-    Such a file stays if the volume still lists it and has no complete version elsewhere, since `heal --adopt` can then
+    Such a file stays if the volume still lists it and has no complete version elsewhere, since `adopt` can then
     restore it. A mirror decides for itself about the files that one of its replicas lacks.
     """
     call = members.own_call()

@@ -321,7 +321,7 @@ class DiskBaselineTable(BaselineTable):
         """Disable the table until the brick is reopened. Delete a corrupt database, so that a new one is created."""
         import sqlite3
 
-        log.warning(".glusterfs/%s: %s: out-of-band edits count as conflicts until heal --verify", FILE_NAME, error)
+        log.warning(".glusterfs/%s: %s: out-of-band edits count as conflicts until the next scrub", FILE_NAME, error)
         self._unusable = True
         if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT):
             for name in (FILE_NAME, FILE_NAME + "-wal"):

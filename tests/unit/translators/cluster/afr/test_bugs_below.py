@@ -70,7 +70,7 @@ def test_a_bug_in_lookup_is_named_at_once_and_the_disk_is_not_blamed(kind, how, 
             assert anyio.current_time() - began < 1
             assert await volume.read_bytes("/f") == b"hello"
             assert said in top.kept_out["x"]
-            assert "--accept" not in top.kept_out["x"]
+            assert "volgraph accept" not in top.kept_out["x"]
             await anyio.sleep(10)
 
     run(main, seed=0)

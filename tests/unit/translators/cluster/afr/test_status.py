@@ -29,8 +29,8 @@ async def investigated(bench: Bench) -> dict[tuple[str, str], Problem]:
 
 
 def commands(problem: Problem) -> list[str]:
-    assert all(remedy.argv[-1] == SPEC for remedy in problem.remedies if remedy.argv)
-    return [" ".join(remedy.argv[1:-1]) for remedy in problem.remedies if remedy.argv]
+    assert all(SPEC in remedy.argv for remedy in problem.remedies if remedy.argv)
+    return [" ".join(word for word in remedy.argv[1:] if word != SPEC) for remedy in problem.remedies if remedy.argv]
 
 
 def test_every_reason_has_a_message() -> None:
@@ -46,7 +46,7 @@ async def test_mounting_is_suggested_before_accepting_a_blank_replica() -> None:
     async with mirror_of_stores([(await used(2))[0], MemoryStore()]) as bench:
         (blank,) = known(bench).values()
         assert (blank.node, blank.code, blank.impact) == ("b1", Code.BLANK, Impact.QUARANTINED)
-        assert commands(blank) == ["heal", "heal --accept b1"]
+        assert commands(blank) == ["heal", "accept b1"]
         assert (await investigated(bench)).keys() == {("b1", Code.MAY_BE_NEWER)}
 
 
@@ -65,7 +65,7 @@ async def test_reconnecting_the_source_is_suggested_before_forgetting_it() -> No
         assert commands((await investigated(bench))["mirror", "resyncing"]) == ["heal"]
         bench.switches[0].turn(False)
         incomplete = known(bench)["b1", Reject.INCOMPLETE]
-        assert commands(incomplete) == ["heal", "heal --forget b0"]
+        assert commands(incomplete) == ["heal", "forget b0"]
         assert [remedy.urgent for remedy in incomplete.remedies] == [True, False, False]
 
 
@@ -82,7 +82,7 @@ async def test_accepting_an_older_disk_comes_with_the_warning_that_deleted_files
             await afr_of(bench).take_out("b1")
     async with mirror_of_stores([first, old]) as bench:
         problem = known(bench)["b1", reason]
-        assert commands(problem) == ["heal --accept b1"]
+        assert commands(problem) == ["accept b1"]
         assert RESURRECTS in problem.remedies[-1].purpose
 
 
@@ -92,7 +92,7 @@ async def test_of_two_unrelated_disks_the_one_with_fewer_files_is_joined_to_the_
         await bench.write("more", b"x")
     async with mirror_of_stores([small, large[1]]) as bench:
         assert known(bench).keys() == {("b0", Reject.FOREIGN), ("b1", Reject.FOREIGN), ("mirror", "no-quorum")}
-        assert commands((await investigated(bench))["mirror", "mismatched-disks"]) == ["heal --accept b0 --join"]
+        assert commands((await investigated(bench))["mirror", "mismatched-disks"]) == ["accept --join b0"]
 
 
 async def test_an_outdated_replica_names_the_one_it_needs() -> None:
@@ -101,7 +101,7 @@ async def test_an_outdated_replica_names_the_one_it_needs() -> None:
         await bench.write("f", b"x")
         bench.switches[0].turn(False)
         bench.switches[1].turn(True)
-        assert commands(known(bench)["b1", "outdated"]) == ["status", "heal --forget b0"]
+        assert commands(known(bench)["b1", "outdated"]) == ["status", "forget b0"]
 
 
 async def test_a_missing_replica_may_be_newer_until_the_others_are_written_without_it() -> None:
@@ -113,7 +113,7 @@ async def test_a_missing_replica_may_be_newer_until_the_others_are_written_witho
 
 async def test_a_replica_that_the_spec_omits_is_reported() -> None:
     async with mirror_of_stores((await used(2))[:1]) as bench:
-        assert commands(known(bench)["b1", Code.LEFT_OUT]) == ["heal --forget b1"]
+        assert commands(known(bench)["b1", Code.LEFT_OUT]) == ["forget b1"]
 
 
 async def test_a_new_mirror_waits_for_all_replicas() -> None:

@@ -199,7 +199,7 @@ async def test_a_lost_namespace_is_built_anew_from_all_disks_and_not_from_some()
     await filled(disks)
     disks.namespace = MemoryStore()
     async with unified(disks=disks, off=[1]) as bench:
-        with pytest.raises(OSError, match="heal --adopt"):
+        with pytest.raises(OSError, match="adopt"):
             await bench.entries()
         with pytest.raises(OSError, match="c1 is offline"):
             await healed(bench, adopt=True)

@@ -68,7 +68,7 @@ async def assert_namespace_is_refused(spec: Unify) -> None:
             assert await error_of(attempt) == errno.EIO
         health = await vol.health()
         assert ("namespace-rolled-back", "pool") in findings(health)
-        assert [each.line for each in health.commands if "--adopt" in each.line]
+        assert [each.line for each in health.commands if "volgraph adopt" in each.line]
 
 
 @pytest.mark.anyio
@@ -80,7 +80,7 @@ async def test_a_disk_from_a_backup_is_not_read_until_a_person_accepts_it(tmp_pa
     async with volgraph.open(pool(tmp_path)) as vol:
         assert await error_of(vol.read_bytes("x.b")) == errno.ENOTCONN
         await vol.write_bytes("x.a", b"goes on")
-        assert "heal --accept b" in (await vol.health()).commands[0].line
+        assert "accept SPEC b" in (await vol.health()).commands[0].line
 
     swap(tmp_path, "b")
     async with volgraph.open(pool(tmp_path)) as vol:
@@ -201,7 +201,7 @@ async def test_a_disk_that_another_was_copied_onto_keeps_its_own_files(tmp_path:
         health = await vol.health()
         assert findings(health) == [("cloned", "b")]
         assert "empty" not in health.sentence
-        assert [each.line for each in health.commands] == ["volgraph heal --accept b SPEC"]
+        assert [each.line for each in health.commands] == ["volgraph accept SPEC b"]
         await admin_of(vol.graph).accept("b")
         await admin_of(vol.graph).check()
     async with volgraph.open(pool(tmp_path)) as vol:

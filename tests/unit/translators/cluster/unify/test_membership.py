@@ -59,7 +59,7 @@ async def test_nothing_is_written_into_the_empty_mount_point_of_a_disk() -> None
         assert await error_of(bench.write("on1", b"new")) == errno.ENOTCONN
         assert list(disks.children[1].image()) == ["/"]
         assert bench.top.state is State.UP
-        assert "heal --accept c1" in bench.top.kept_out["c1"]
+        assert "accept SPEC c1" in bench.top.kept_out["c1"]
 
     disks.children[1] = right
     async with unified(disks=disks) as bench:

@@ -274,7 +274,7 @@ async def test_a_file_that_only_the_drained_disk_has_is_told() -> None:
         call = bench.call.with_xdata({"gfid-req": bench.graph.seams.new_gfid()})
         await bench.gates[0].mknod(call, await bench.loc("stray"), stat.S_IFREG | 0o644, 0, 0)
         assert (await bench.top.drain("c0")).left == [
-            Unmoved(b"/stray", "it is not in the namespace; run heal --adopt to add it")
+            Unmoved(b"/stray", "it is not in the namespace; run volgraph adopt to add it")
         ]
 
 

@@ -152,7 +152,7 @@ async def test_an_empty_mount_point_stays_out_and_deletes_nothing(empty: int, ot
         assert afr.replicas.up == {1 - empty}
         assert rejected(afr) == {f"b{empty}": Reject.BLANK}
         assert afr.health.startswith(f"up, b{empty} kept out: ")
-        assert f"heal --accept b{empty}" in afr.kept_out[f"b{empty}"]
+        assert f"accept SPEC b{empty}" in afr.kept_out[f"b{empty}"]
         await bench.write("d/g", b"goes on")
         report = await afr.heal(full=True)
         assert not report.healed
@@ -491,7 +491,7 @@ async def test_an_old_disk_in_place_of_a_dead_one_is_filled_from_its_successor()
     _, old, new = await drawer()
     async with mirror_of_stores([old, new], quorum_type="none") as bench:
         assert afr_of(bench).replicas.up == {1}
-        assert "heal --accept b0" in afr_of(bench).kept_out["b0"]
+        assert "accept SPEC b0" in afr_of(bench).kept_out["b0"]
         assert await bench.read("d/f") == b"new"
         await afr_of(bench).accept("b0")
         assert (await afr_of(bench).heal(full=True)).clean
