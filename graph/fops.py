@@ -288,7 +288,11 @@ class Fops:
 
     @fop(FopKind.LIST)
     def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
-        """List the entries after `offset`, which is 0 or an `Entry.offset`. `size` is a soft limit in bytes."""
+        """List the entries after `offset`, which is 0 or an `Entry.offset`. `size` is a soft limit in bytes.
+
+        While the directory is unchanged, an offset always yields the same remainder, with any `size`. It is also valid
+        on another fd, unless a heal, a rebalance or a change of replica has reordered the entries since.
+        """
         return self.relay(Fops.readdir, call, fd, size, offset)
 
     @fop(FopKind.LIST)

@@ -7,7 +7,8 @@ Suggested reading order:
     channel     the request loop on `/dev/fuse`, and the handler table
     abi         the FUSE opcodes and message layouts
     session     shared state: the volume, the inode table and the callers' credentials
-    entry_ops   handlers for directory entries, listings and attributes
+    entry_ops   handlers for directory entries and attributes
+    readdir     handlers for open directories
     file_ops    handlers for open files and locks
     status      `volgraph status DIR`, and liveness sockets
     watchdog    the child process that disconnects a killed mount

@@ -292,6 +292,10 @@ def dirent(number: int, offset: int, kind: int, name: bytes) -> bytes:
     return DIRENT.pack(number, offset, len(name), kind) + name + bytes(-len(name) % 8)
 
 
+def dirent_name(encoded: bytes) -> bytes:
+    return encoded[DIRENT.size :].rstrip(b"\0")
+
+
 def space(found: Space) -> bytes:
     counts = (found.blocks, found.bfree, found.bavail, found.files, found.ffree)
     return SPACE.pack(*counts, found.bsize, found.namemax, found.frsize, 0)

@@ -29,9 +29,10 @@ from volgraph.volspec.errors import printable
 
 from . import abi
 from .abi import ANSWER, REQUEST, Request
-from .entry_ops import Attributes, Directories, Names
+from .entry_ops import Attributes, Names
 from .file_ops import Files, Locks
 from .interrupts import Interrupts
+from .readdir import Directories
 from .session import Caller, Node, Session, SharedMemory
 
 # --- busy polling -----------------------------------------------------------------------------------------------------

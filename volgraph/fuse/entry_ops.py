@@ -1,4 +1,4 @@
-"""FUSE handlers for directory entries (lookup, create, remove, rename), open directories and attributes."""
+"""FUSE handlers for directory entries (lookup, create, remove, rename) and attributes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from volgraph.graph import (
     NOW_NS,
     ROOT_LOC,
     Changed,
-    Entry,
     Fd,
     Gfid,
     Iatt,
@@ -22,16 +21,15 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.features import NO_OBJECT
-from volgraph.graph.replies import DIRECTORY
 from volgraph.translators.storage.permissions import ACCESS, DEFAULT, without_set_id
 
 from ..vfs.attr_ops import BRICKS_KEYS, HIDDEN_KEYS
 from . import abi, status
 from .handles import lookup_dots, require_path
+from .readdir import DOTS, LS_KEYS
 from .session import Caller, Node, Session, SharedMemory
 
 TARGET_BYTES_MAX = 4096
-DOTS = (b".", b"..")
 SET_ID = stat.S_ISUID | stat.S_ISGID
 CANNOT_LINK = (errno.EPERM, errno.EMLINK, errno.EOPNOTSUPP)
 """Link errors for which RENAME_NOREPLACE fails with EINVAL. Tools such as mv then check and use a plain rename."""
@@ -250,127 +248,6 @@ class Names:
 def _initial_mode(caller: Caller, mode: int) -> int:
     """Return the mode for a new file. One that root creates for a process must never be set-id root."""
     return mode & ~SET_ID if caller.acts_for else mode
-
-
-# --- open directories -------------------------------------------------------------------------------------------------
-# A listing starts with `.` and `..`, at offsets 0 and 1. The volume's offsets are shifted to make room for them.
-
-SHIFTED_BELOW = 1 << 62
-"""Larger offsets are hashes, as from GlusterFS on ext4, and are not shifted because they could overflow."""
-SEEK_BYTES = 128 << 10
-"""The page size with which a listing is advanced to an offset."""
-LABEL = "security.selinux"
-LS_KEYS = {ACCESS: 0, LABEL: 0}
-"""The xattrs that `ls -l` queries for each entry."""
-UNKNOWN = 0xFFFFFFFF
-"""The inode number of an entry whose object is not known yet. Applications skip entries with inode 0."""
-
-
-@define(eq=False)
-class Directories:
-    session: Session
-
-    async def opendir(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        await require_path(self.session, caller, node)
-        fd = Fd(node.gfid, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
-        await self.session.top.opendir(caller.brief, node.loc, fd)
-        return abi.OPENED.pack(self.session.nodes.opened(node, fd).number, 0, 0)
-
-    async def readdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        shown, fd, offset = await self._begin_page(caller, node, body, b"")
-        listing = await self.session.top.readdir(caller.brief, fd, shown.room, offset)
-        for entry in listing.entries:
-            if not shown.add(self._bare(node, entry)):
-                break
-        return shown.text
-
-    async def readdirplus(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        """List entries with their attributes. The kernel counts each such entry as a lookup."""
-        shown, fd, offset = await self._begin_page(caller, node, body, abi.NO_ENTRY)
-        listing = await self.session.top.readdirp(caller.full.with_xdata(dict(LS_KEYS)), fd, shown.room, offset)
-        for entry in listing.entries:
-            bare, iatt = self._bare(node, entry), entry.iatt
-            if len(abi.NO_ENTRY) + len(bare) > shown.room:
-                break
-            if iatt is None or self._may_differ_from_stat(iatt):
-                shown.add(abi.NO_ENTRY + bare)
-            else:
-                shown.add(self.session.found(iatt, node, entry.name) + bare)
-                if not entry.xdata or LS_KEYS.keys().isdisjoint(entry.xdata):
-                    self.session.has_no_acl(iatt.gfid)
-        return shown.text
-
-    async def _begin_page(self, caller: Caller, node: Node, body: bytes, prefix: bytes) -> tuple[Shown, Fd, int]:
-        """Return a reply that holds the dots which are due, and the fd and offset at which the volume continues."""
-        number, offset, size, *_ = abi.IO.unpack_from(body)
-        file, shown = self.session.nodes.file(number), Shown(size)
-        parent = node.places[-1][0] if node.places else node.number
-        for index, inode in list(enumerate((node.number, parent)))[offset:]:
-            shown.add(prefix + abi.dirent(inode, index + 1, DIRECTORY, DOTS[index]))
-        if offset < SHIFTED_BELOW + len(DOTS):
-            offset = max(offset - len(DOTS), 0)
-        if offset and not file.listed:
-            await self._advance(caller, file.fd, offset)
-        file.listed = True
-        return shown, file.fd, offset
-
-    async def _advance(self, caller: Caller, fd: Fd, wanted: int) -> None:
-        """List a new fd up to an offset from another one. An NFS server opens the directory again for each page.
-
-        Clusters accept only offsets that they have returned for the same fd.
-        """
-        offset = 0
-        while True:
-            page = await self.session.top.readdir(caller.brief, fd, SEEK_BYTES, offset)
-            if page.end or not page.entries or any(entry.offset == wanted for entry in page.entries):
-                return
-            offset = page.entries[-1].offset
-
-    def _may_differ_from_stat(self, iatt: Iatt) -> bool:
-        """Return whether a listed entry's attributes may differ from what a stat of the object would return.
-
-        A whole listing comes from one replica, which is not always the one that serves the object itself. The mtimes of
-        replicas differ slightly, and those of directories almost always do. The kernel must then look up the object
-        itself, or applications would see its mtime alternate.
-        """
-        node = self.session.nodes.known(iatt.gfid)
-        return iatt.is_dir or (node is not None and node.differs_in_time(iatt))
-
-    def _bare(self, parent: Node, entry: Entry) -> bytes:
-        gfid = entry.gfid or self.session.nodes.loc(parent, entry.name).gfid
-        offset = entry.offset + len(DOTS) if entry.offset < SHIFTED_BELOW else entry.offset
-        return abi.dirent(gfid.ino or UNKNOWN, offset, entry.kind, entry.name)
-
-    async def releasedir(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        file = self.session.nodes.file(abi.RELEASE.unpack_from(body)[0])
-        if self.session.nodes.closed(file):
-            self.session.top.release(file.fd)
-        return b""
-
-    async def fsyncdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
-        number, flags, _ = abi.FSYNC.unpack_from(body)
-        await self.session.top.fsyncdir(caller.brief, self.session.nodes.file(number).fd, flags & abi.FSYNC_DATA)
-        return b""
-
-
-class Shown:
-    """A size-limited buffer for a readdir reply."""
-
-    def __init__(self, size: int) -> None:
-        self.room = size
-        self._parts: list[bytes] = []
-
-    def add(self, part: bytes) -> bool:
-        """Append `part`, or return False if it does not fit."""
-        if len(part) > self.room:
-            return False
-        self._parts.append(part)
-        self.room -= len(part)
-        return True
-
-    @property
-    def text(self) -> bytes:
-        return b"".join(self._parts)
 
 
 # --- attributes, xattrs and statfs ------------------------------------------------------------------------------------

@@ -112,8 +112,6 @@ class OpenFile:
     fd: Fd
     reader: Call | None = None
     """The call for reads, if the file was opened by a process that its mode does not allow to read it."""
-    listed: bool = False
-    """True once the volume has begun a listing on this fd."""
     appends_directly: bool = False
     """True if writes bypass the page cache, which would split an append at a page boundary.
 

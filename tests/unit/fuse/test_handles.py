@@ -7,7 +7,7 @@ from tests.support.fuse.fake_kernel import FakeKernel, Refused, fake_kernel, one
 from volgraph.fuse import abi, session
 from volgraph.fuse.abi import Request
 from volgraph.graph import Graph
-from volgraph.translators import Distribute, Memory
+from volgraph.translators import Memory
 
 pytestmark = pytest.mark.anyio
 
@@ -54,19 +54,3 @@ async def test_the_oldest_handles_expire_until_the_next_lookup(monkeypatch: pyte
         with pytest.raises(Refused, match="ESTALE"):
             await lookup(mount, b".", old)
         assert await lookup(mount, b"old") == old
-
-
-async def test_a_listing_continues_on_another_fd() -> None:
-    async with fake_kernel(Distribute("spread", [Memory("a"), Memory("b")])) as mount:
-        await mount.device.session.graph.up(10)
-        expected = [b"%d" % number for number in range(9)]
-        for name in expected:
-            await mknod(mount, name)
-        names, offset = [], 0
-        while True:
-            file, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPENDIR, abi.OPEN.pack(0, 0)))
-            if not (page := await mount.ask(Request.READDIR, abi.IO.pack(file, offset, 4096, 0, 0, 0, 0))):
-                break
-            _, offset, length, _ = abi.DIRENT.unpack_from(page)
-            names.append(page[abi.DIRENT.size :][:length])
-        assert sorted(names) == [b".", b"..", *expected]

@@ -462,12 +462,10 @@ class Afr(Assembly):
         await self.files.usable(fd, slot.flags & os.O_ACCMODE)
         listing: JoinedListing | None = slot.listing
         if offset and listing is not None:
-            if listing.ended(offset):
-                return listing.rest(size, offset)
             return await listing.page(call, fd, size, offset, ask, compare)
 
         async def begin(child: Translator) -> Entries:
-            reply = await ask(child, offset)
+            reply = await ask(child, 0)
             slot.listing = JoinedListing(self, self.replicas.index[child])
             return reply
 

@@ -21,6 +21,8 @@ from .members import OF_FILES, Children, are_offline, asking, joined, permission
 
 ENTRY_BYTES = 24
 """The bytes that an entry takes from the caller's size limit, in addition to its name."""
+ENTRY_BYTES_MAX = 512
+"""The most that an entry takes in a child's reply, with its name and attributes."""
 PAGE_BYTES = 64 << 20
 """The page size for a caller that wants all entries: enough for over a million."""
 CONCURRENT_LOOKUPS = 256
@@ -59,24 +61,21 @@ async def _part(child: Translator, call: Call, fd: Fd, size: int, offset: int) -
         return await child.readdir(call, fd, size, offset)
 
 
-async def _duplicates(coming: Collection[ReplyFuture[Entries]]) -> dict[bytes, list[Entry]] | None:
-    """Return the entries of each name that several children have, or None unless every child's listing is whole.
-
-    Only these names need to be hashed, and hashing takes a tenth of the time of a listing.
-    """
+async def _duplicates(coming: Collection[ReplyFuture[Entries]]) -> dict[bytes, list[Entry]]:
+    """Return the entries of each name that several children have, or nothing unless every child's listing is whole."""
     met, duplicates = dict[bytes, Entry](), dict[bytes, list[Entry]]()
     for answer in coming:
         try:
             reply = await answer
         except OSError:
-            return None
+            return {}
         if not reply.end:
-            return None
+            return {}
         entries = {entry.name: entry for entry in reply.entries}
         for name in entries.keys() & met.keys():
             duplicates.setdefault(name, [met[name]]).append(entries[name])
         met |= entries
-    return duplicates if coming else None
+    return duplicates
 
 
 class Listing:
@@ -102,7 +101,7 @@ class Listing:
         """The entries that are returned last (see `_rest`). None until all children have been listed."""
 
     async def page(self, call: Call, fd: Fd, size: int, offset: int, *, plus: bool) -> Entries:
-        """Return the next entries. An offset that this listing never returned is treated as its end.
+        """Return the entries after `offset`. Their order does not depend on `size`.
 
         A pass starts by requesting a whole page from every child concurrently. If all their entries fit in one page,
         that is the listing. Otherwise each page has the entries of one child. If the next child were asked to fill the
@@ -115,14 +114,22 @@ class Listing:
             if len(self.on) > 1:
                 start = self.children.tasks.start
                 coming = {place: start(_names(node, call, fd, size, 0)) for place, node in enumerate(self.on)}
+        await self._advance(call, fd, offset)
         if not 0 <= offset < len(self._behind):
             return Entries([], end=True)
         self._rewind(offset)
         duplicates = await _duplicates(coming.values())
-        page = await self._fill(call, fd, size, offset, coming, duplicates, plus=plus)
+        page = await self._fill(call, fd, size, offset, coming, plus=plus)
         if plus and len(self.on) > 1:
-            await self._join_directories(call, fd, page.entries, duplicates or {})
+            await self._join_directories(call, fd, page.entries, duplicates)
         return page
+
+    async def _advance(self, call: Call, fd: Fd, offset: int) -> None:
+        """List up to an offset that was returned before a rewind, or for another fd."""
+        while (last := len(self._behind) - 1) < offset:
+            size = min((offset - last) * ENTRY_BYTES_MAX, LISTING_BYTES)
+            if (await self._fill(call, fd, size, last, {}, plus=False)).end:
+                return
 
     async def _join_directories(
         self, call: Call, fd: Fd, entries: Sequence[Entry], duplicates: Mapping[bytes, Sequence[Entry]]
@@ -139,15 +146,7 @@ class Listing:
         await self._refresh_attrs(call, fd, unknown)
 
     async def _fill(
-        self,
-        call: Call,
-        fd: Fd,
-        size: int,
-        offset: int,
-        coming: dict[int, ReplyFuture[Entries]],
-        duplicates: Mapping[bytes, object] | None,
-        *,
-        plus: bool,
+        self, call: Call, fd: Fd, size: int, offset: int, coming: dict[int, ReplyFuture[Entries]], *, plus: bool
     ) -> Entries:
         """Collect the entries of a page. `coming` has the replies that were already requested, by child index."""
         layout = await layout_of(self.children, fd.gfid)
@@ -168,7 +167,7 @@ class Listing:
             if reply.entries and reply.entries[-1].offset == behind:
                 raise fail(errno.EIO, f"{self.on[child].name}: the listing offset does not advance")
             files = [entry.name for entry in reply.entries if entry.kind != DIRECTORY]
-            hashes = self.children.hashes_of(files if duplicates is None else duplicates.keys() & files)
+            hashes = self.children.hashes_of(files)
             for entry in reply.entries:
                 behind = entry.offset
                 if (shown := self._shown_as(entry, plus)) is None:

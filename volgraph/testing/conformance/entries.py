@@ -6,6 +6,7 @@ import errno
 import os
 import stat as mode_bits
 from collections.abc import Awaitable
+from itertools import cycle, product
 
 from volgraph.graph import (
     NULL_GFID,
@@ -527,6 +528,28 @@ async def names_that_stay_are_listed_once_while_others_come_and_go(bench: FopBen
                 break
     stayed = sorted(name for name in seen if name.startswith(b"stays"))
     same(stayed, [b"stays-%02d" % number for number in range(20)], "names that stayed")
+
+
+@directories()
+async def a_listing_resumed_at_any_offset_gives_the_same_remainder(bench: FopBench) -> None:
+    await bench.directory(b"d")
+    for number in range(5):
+        await bench.file(b"f%d" % number)
+    for number in range(3):  # in a cluster, a renamed file may not be where its name suggests
+        await bench.top.rename(bench.call(), at(ROOT_GFID, b"f%d" % number), at(ROOT_GFID, b"%d" % number))
+    fd = await bench.opened_directory()
+    whole = [(entry.name, entry.offset) for entry in await bench.listed_through(fd)]
+
+    async def resume(on: Fd, position: int, size: int, plus: bool, how: str) -> None:
+        name, offset = whole[position]
+        rest = [(entry.name, entry.offset) for entry in await bench.listed_through(on, size, plus, offset)]
+        same(rest, whole[position + 1 :], f"names and offsets after {name!r}, {how}, in pages of {size} bytes")
+
+    for position, (size, plus) in zip(range(len(whole)), cycle(product((1, 500, 4096), (False, True)))):
+        await resume(fd, position, size, plus, "after the end was reached")
+        await bench.top.readdir(bench.call(), fd, 1, 0)
+        await resume(fd, position, size, plus, "after a rewind")
+        await resume(await bench.opened_directory(), position, size, plus, "on a new fd")
 
 
 @directories()

@@ -282,14 +282,14 @@ class FopBench:
         self.close(fd)
         return entries
 
-    async def listed_through(self, fd: Fd, size: int = 4096, plus: bool = False) -> list[Entry]:
-        """Return all entries of an open directory, starting at offset 0.
+    async def listed_through(self, fd: Fd, size: int = 4096, plus: bool = False, offset: int = 0) -> list[Entry]:
+        """Return all entries of an open directory that follow `offset`.
 
         A batch may hold fewer entries than would fit, because a cluster lists one child at a time.
         """
         list_piece = self.top.readdirp if plus else self.top.readdir
         entries: list[Entry] = []
-        offset, end = 0, False
+        end = False
         while not end:
             reply = await list_piece(self.call(), fd, size, offset)
             holds(reply.end or reply.entries, "a page of a listing is empty, but is not the last")

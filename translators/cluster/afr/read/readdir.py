@@ -10,6 +10,7 @@ A listing also serves to inspect the copies of its entries.
 from __future__ import annotations
 
 import errno
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
@@ -32,6 +33,7 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.features import LISTING_BYTES
 from volgraph.graph.replies import DIRECTORY, FILE
 
 from ..changelog import Changelog, Journal, Kind
@@ -63,6 +65,9 @@ class JoinedListing:
     The pass starts on one good replica and stays there, because offsets are specific to each child. Entries that only
     other replicas have come last, with offsets that follow the first replica's last one. With `strict-reads` they are
     omitted if the first replica is complete, because a heal may remove what only a minority has.
+
+    The first replica is always listed from its start and without gaps, wherever the caller resumes. Otherwise the
+    skipped entries would seem to be missing there.
     """
 
     afr: ReplicaSet
@@ -72,12 +77,14 @@ class JoinedListing:
     """True if the last page had objects whose good copies were not known. The next may have more."""
     has_marks: bool = False
     """True if a replica was blamed for something when last asked."""
-    _seen: set[bytes] | None = field(factory=set)
-    """The names that the first replica has listed. None if the pass started before this object was created."""
-    _last_offset: int = 0
-    """The offset of the last entry that the first replica has listed."""
-    _others: list[Entry] | None = None
-    """The entries that only other replicas have. None until the first replica has listed all of its own."""
+    _seen: set[bytes] = field(factory=set)
+    """The names that the first replica has listed."""
+    _returned: dict[int, tuple[bytes, int]] = field(factory=dict)
+    """The name and kind at each offset of the pass so far, in order."""
+    _is_complete: bool = False
+    """True once `_returned` has all entries, including those that only other replicas have."""
+    _offsets: list[int] | None = None
+    """The keys of `_returned`, once pages are served from it because the first replica cannot supply them all."""
     _asked: dict[int, ReplyFuture[list[Entry]]] = field(factory=dict)
     """The listings requested from other replicas while the first is still being listed."""
     _so_far: dict[int, list[Entry]] = field(factory=dict)
@@ -99,9 +106,14 @@ class JoinedListing:
         compare: Compare | None,
         reply: Entries | None = None,
     ) -> Entries:
-        """Return the next page. `reply` is given if the first replica has already been asked."""
-        if offset and not self._last_offset:
-            self._seen = None
+        """Return the entries after `offset`. `reply` is the first replica's reply for offset 0, in a new pass."""
+        if offset and offset not in self._returned:
+            await self._advance(call, fd, offset, reply)
+            reply = None
+        if self._offsets is not None:
+            return self._recorded_page(self._offsets, size, offset)
+        if self._is_complete and offset == self._last_offset:
+            return Entries([], end=True)
         if self._good_at_start is None:
             self._good_at_start = self.afr.replicas.last_readable(fd.gfid)
         reply = reply or await self._next(fd, offset, ask)
@@ -113,17 +125,40 @@ class JoinedListing:
             reply = await self._next(fd, last, ask)
         if compare is not None:
             await compare(self, reply.entries)
-        if self._seen is not None:
-            self._seen.update([entry.name for entry in reply.entries])
-        if reply.entries:
-            self._last_offset = reply.entries[-1].offset
+        self._seen.update([entry.name for entry in reply.entries])
+        self._returned.update({entry.offset: (entry.name, entry.kind) for entry in reply.entries})
         if not reply.end or (self.afr.strict_reads and self._first_is_complete(fd.gfid)):
             return reply
-        if self._others is None:
-            self._others = await self._names_of_others(call, fd.gfid)
-        if not self._others:
+        await self._complete(call, fd.gfid)
+        if self._offsets is None:
             return reply
-        return attrs.evolve(reply, end=False) if reply.entries else self.rest(size, offset)
+        return attrs.evolve(reply, end=False) if reply.entries else self._recorded_page(self._offsets, size, offset)
+
+    @property
+    def _last_offset(self) -> int:
+        return next(reversed(self._returned), 0)
+
+    async def _advance(self, call: Call, fd: Fd, offset: int, reply: Entries | None) -> None:
+        """Continue the pass until it reaches an offset that an earlier pass returned, or the end."""
+
+        def ask(child: Translator, after: int) -> Awaitable[Entries]:
+            return child.readdir(call, fd, LISTING_BYTES, after)
+
+        while offset not in self._returned and not self._is_complete:
+            last = self._last_offset
+            page = await self.page(call, fd, LISTING_BYTES, last, ask, None, reply)
+            if page.end or self._last_offset == last:
+                return
+            reply = None
+
+    async def _complete(self, call: Call, gfid: Gfid) -> None:
+        """Append the entries that only other replicas have, after the first one has ended or failed."""
+        others = [] if self._is_complete else await self._names_of_others(call, gfid)
+        if others and not self._is_complete:  # a concurrent call may have appended them
+            self._returned.update(enumerate(others, max(self._returned, default=0) + 1))
+        self._is_complete = True
+        if others or self._first_failed:
+            self._offsets = list(self._returned)
 
     def _first_is_complete(self, gfid: Gfid) -> bool:
         return not self._first_failed and not self.afr.replicas.inodes[gfid].split
@@ -142,7 +177,7 @@ class JoinedListing:
                 visible.append(entry)
             elif checked := await _checked(afr, call, gfid, entry):
                 visible.append(checked)
-            elif self._seen is not None:
+            else:
                 self._seen.add(entry.name)
         return visible
 
@@ -181,8 +216,6 @@ class JoinedListing:
         The first may have gone offline. A distributed volume with an offline brick lists what it has and then fails.
         """
         afr = self.afr
-        if self._seen is None:
-            return False
         # Once the first is offline its blame is unknown, so a stale replica may look good.
         complete = () if afr.replicas.inodes[gfid].split else self._good_at_start or ()
         candidates = set(afr.replicas.up if self.first in afr.choice.shared & afr.replicas.up else complete)
@@ -193,19 +226,18 @@ class JoinedListing:
                 return True
         return False
 
-    def ended(self, offset: int) -> bool:
-        """Return whether the first replica has no entries after this offset."""
-        return self._others is not None and offset >= self._last_offset
-
-    def rest(self, size: int, offset: int) -> Entries:
-        """Return a page of the entries that only other replicas have."""
-        assert self._others is not None
+    def _recorded_page(self, offsets: list[int], size: int, offset: int) -> Entries:
+        """Return a page of the complete pass, without attributes."""
+        start = bisect_right(offsets, offset)
+        if offset in self._returned and offsets[start - 1 : start] != [offset]:  # a child's offsets need not ascend
+            start = offsets.index(offset) + 1
         found: list[Entry] = []
-        for entry in self._others[max(offset - self._last_offset, 0) :]:
-            size -= ENTRY_BYTES + len(entry.name)
+        for position in range(start, len(offsets)):
+            name, kind = self._returned[offsets[position]]
+            size -= ENTRY_BYTES + len(name)
             if size < 0 and found:
                 return Entries(found)
-            found.append(entry)
+            found.append(Entry(name, offsets[position], kind))
         return Entries(found, end=True)
 
     def store_listing(self, child: int, entries: list[Entry]) -> None:
@@ -226,12 +258,10 @@ class JoinedListing:
                 names = entries_of(afr.children[child], afr.replicas.own_call(), gfid, into=self._so_far[child])
                 self._asked[child] = afr.tasks.start(names)
 
-    async def _names_of_others(self, call: Call, gfid: Gfid) -> list[Entry]:
-        """Return the entries that only other replicas have. Replicas that lack entries are blamed for the next heal."""
-        afr, internal = self.afr, self.afr.replicas.own_call()
+    async def _names_of_others(self, call: Call, gfid: Gfid) -> list[tuple[bytes, int]]:
+        """Return the names and kinds that only other replicas have. Replicas that lack entries are blamed."""
+        afr = self.afr
         self.ask_others(gfid)
-        if self._seen is None:
-            self._seen = {entry.name for entry in await entries_of(afr.children[self.first], internal, gfid)}
         found: dict[bytes, tuple[int, Entry]] = {}
         differ: dict[int, bytes] = {}
         for child, coming in self._asked.items():
@@ -252,10 +282,7 @@ class JoinedListing:
         differ |= {found[name][0]: name for name in existing}
         if differ:
             afr.tasks.start(blame_missing_entries(afr, gfid, differ))
-        return [
-            Entry(name, self._last_offset + number, existing[name].kind)
-            for number, name in enumerate(sorted(existing), 1)
-        ]
+        return [(name, existing[name].kind) for name in sorted(existing)]
 
     async def _not_removed(self, call: Call, gfid: Gfid, found: dict[bytes, tuple[int, Entry]]) -> dict[bytes, Entry]:
         """Return the entries in `found` that exist: all, if they are from good replicas and no change is pending."""

@@ -1,0 +1,124 @@
+"""A mount's directory offsets stay valid on other descriptors, and across changes and failovers."""
+
+import pytest
+
+import volgraph
+from tests.support.clock import backend_options
+from tests.support.fuse.fake_kernel import fake_kernel, one_of_several
+from tests.support.mirrors import disk_mirror
+from volgraph.fuse import abi, readdir
+from volgraph.fuse.abi import Request
+from volgraph.graph import Gfid
+from volgraph.translators import Distribute, Memory, Posix
+
+pytestmark = pytest.mark.anyio
+
+NAMES = list("abcdefghi")
+
+
+@pytest.fixture(scope="module")
+def anyio_backend():
+    """A mount needs asyncio."""
+    return "asyncio", backend_options("asyncio")
+
+
+async def opendir(mount):
+    return abi.OPENED.unpack(await mount.ask(Request.OPENDIR, abi.OPEN.pack(0, 0)))[0]
+
+
+async def page(mount, handle, offset, count=4, plus=False):
+    """Return the names and offsets of up to `count` entries with short names."""
+    prefix = len(abi.NO_ENTRY) if plus else 0
+    size = prefix + abi.DIRENT.size + 8
+    body = abi.IO.pack(handle, offset, count * size, 0, 0, 0, 0)
+    reply = await mount.ask(Request.READDIRPLUS if plus else Request.READDIR, body)
+    dirents = [reply[start + prefix : start + size] for start in range(0, len(reply), size)]
+    return [(abi.dirent_name(each).decode(), abi.DIRENT.unpack_from(each)[1]) for each in dirents]
+
+
+async def remainder(mount, offset, handle=None, **options):
+    """List to the end. Without a `handle`, open the directory for each page, as an NFS server does."""
+    entries = []
+    while more := await page(mount, handle or await opendir(mount), offset, **options):
+        entries += more
+        offset = more[-1][1]
+    return entries
+
+
+def names_of(entries):
+    return sorted(name for name, _ in entries if name not in (".", ".."))
+
+
+async def filled(mount):
+    await mount.device.session.graph.up(10)
+    volume = volgraph.Volume(mount.device.session.graph)
+    for name in NAMES:
+        await volume.write_bytes(f"/{name}", b"")
+    return volume
+
+
+@pytest.mark.parametrize("plus", [False, True])
+@pytest.mark.parametrize("reopens", [False, True])
+async def test_every_offset_gives_the_same_remainder(plus, reopens):
+    async with fake_kernel(Distribute("spread", [Memory("a"), Memory("b")])) as mount:
+        await filled(mount)
+        handle = await opendir(mount)
+        whole = await remainder(mount, 0, handle, plus=plus)
+        assert names_of(whole) == NAMES
+        for position, (_, offset) in enumerate(whole, 1):
+            rest = await remainder(mount, offset, None if reopens else handle, count=position, plus=plus)
+            assert rest == whole[position:]
+        assert await page(mount, handle, 1 << 62) == []
+
+
+async def test_offset_is_valid_after_a_remount(tmp_path):
+    async with fake_kernel(Posix("brick", directory=tmp_path)) as mount:
+        await filled(mount)
+        whole = await remainder(mount, 0)
+    async with fake_kernel(Posix("brick", directory=tmp_path)) as mount:
+        assert await remainder(mount, whole[4][1]) == whole[5:]
+
+
+async def test_removals_between_descriptors_skip_no_other_entry(tmp_path):
+    async with fake_kernel(Posix("brick", directory=tmp_path)) as mount:
+        volume = await filled(mount)
+        first = await page(mount, await opendir(mount), 0, count=8)
+        for name in "abeh":
+            await volume.unlink(f"/{name}")
+        assert names_of(await remainder(mount, dict(first)["c"], count=1)) == list("dfgi")
+
+
+async def test_first_descriptor_continues_after_another_has_resumed_its_pass():
+    async with fake_kernel(Memory("brick")) as mount:
+        await filled(mount)
+        handle = await opendir(mount)
+        first = await page(mount, handle, 0)
+        rest = await remainder(mount, first[-1][1])
+        assert await remainder(mount, first[-1][1], handle) == rest
+        assert names_of(first + rest) == NAMES
+
+
+async def test_offsets_survive_a_heal_that_reorders_the_entries(tmp_path):
+    for brick in "ab":
+        (tmp_path / brick).mkdir()
+    mirror = disk_mirror(tmp_path / "a", tmp_path / "b", self_heal_daemon=False)
+    async with volgraph.open(mirror) as volume, one_of_several(volume.graph) as mount:
+        await filled(mount)
+        (tmp_path / "a/0").touch()
+        (tmp_path / "b/1").touch()
+        whole = await remainder(mount, 0, await opendir(mount))
+        assert names_of(whole) == ["0", "1", *NAMES]
+        await volume.admin.heal(full=True)
+        for position, (_, offset) in enumerate(whole, 1):
+            assert await remainder(mount, offset) == whole[position:]
+        assert await remainder(mount, 0) != whole
+
+
+def test_oldest_listings_are_forgotten_but_never_the_latest(monkeypatch):
+    monkeypatch.setattr(readdir, "REMEMBERED_MAX", 10)
+    recent, gfids = readdir.RecentListings(), [Gfid(bytes([number]) * 16) for number in range(3)]
+    for gfid in (*gfids, gfids[2]):
+        recent.store(gfid, readdir.Listing([b""] * 4, None))
+    assert [recent.get(gfid) is not None for gfid in gfids] == [False, True, True]
+    recent.store(gfids[0], readdir.Listing([b""] * 11, None))
+    assert [recent.get(gfid) is not None for gfid in gfids] == [True, False, False]
