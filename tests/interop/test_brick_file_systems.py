@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+import struct
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -71,6 +72,53 @@ def offline(brick: str) -> Iterator[None]:
     os.rename(brick, "offline")
     yield
     os.rename("offline", brick)
+
+
+# --- a file system's own xattrs ---------------------------------------------------------------------------------------
+
+ACCESS, DEFAULT = "system.posix_acl_access", "system.posix_acl_default"
+ACL_ENTRIES = ((1, 7, -1), (2, 6, 77), (4, 0, -1), (16, 6, -1), (32, 0, -1))
+ACL = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in ACL_ENTRIES)
+
+
+@pytest.mark.parametrize("kinds", [("ext4", "xfs"), ("xfs", "ext4")], ids="-".join)
+def test_acls_on_xfs_and_ext4_do_not_conflict(kinds: tuple[str, str]) -> None:
+    with file_system("a", kinds[0]), file_system("b", kinds[1]):
+        os.makedirs("a/p/d")
+        os.setxattr("a/p/d", ACCESS, ACL)
+        assert command("init", "m.vol", "a/p", "b/p")[0] == 0
+        with volgraph.open_sync("m.vol") as vol:
+            vol.setxattr("/", DEFAULT, ACL)
+            assert (vol.listxattr("/"), vol.listxattr("/d")) == ([DEFAULT], [ACCESS])
+            with pytest.raises(PermissionError):
+                vol.removexattr("/d", "trusted.SGI_ACL_FILE")
+        assert command("scrub", "m.vol")[0] == 0
+        assert os.getxattr("a/p/d", ACCESS) == os.getxattr("b/p/d", ACCESS) == ACL
+
+
+@pytest.mark.parametrize("metadata", ["xattr", "sidecar"])
+def test_btrfs_properties_are_invisible_and_do_not_conflict(metadata: str) -> None:
+    key = "btrfs.compression"
+    with file_system("a", "btrfs"):
+        os.setxattr("a", key, b"zstd")
+        spec = write_spec(MIRROR + "\n option read-subvolume a", metadata=metadata)
+        with volgraph.open_sync(spec) as vol:
+            vol.write_bytes("/f", b"data")
+            assert vol.listxattr("/f") == []
+            for call in (vol.getxattr, vol.removexattr):
+                with pytest.raises(OSError):
+                    call("/f", key)
+        assert command("scrub", spec)[0] == 0
+        assert os.getxattr("a/f", key) == b"zstd"
+
+
+def test_mirror_ignores_the_acl_alias_of_a_brick_that_shows_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A server of an earlier release does."""
+    monkeypatch.setattr("volgraph.translators.storage.posix.disk.metadata.is_visible_xattr", bool)
+    with file_system("b", "xfs"), volgraph.open_sync(write_spec()) as vol:
+        vol.write_bytes("/f", b"data")
+        vol.setxattr("/f", ACCESS, ACL)
+        assert vol.admin.heal(verify=True).clean
 
 
 # --- xattr space ------------------------------------------------------------------------------------------------------

@@ -254,6 +254,12 @@ existing directories.
 PADDING_KEY = "trusted.volgraph.pad"
 """Set for the duration of one fop, to find out whether an object has xattr space left."""
 BRICK_XATTRS = frozenset(("trusted.gfid", VOLUME_ID_KEY, "trusted.glusterfs.mdata", ASKS_FOR_TIMES, PADDING_KEY))
+XFS_XATTRS = ("trusted.SGI_", "trusted.xfs:")
+FILE_SYSTEM_XATTRS = (*XFS_XATTRS, "btrfs.", "bcachefs.", "bcachefs_effective.")
+"""Prefixes of the xattrs that a file system lists for its own state, such as XFS's alias of each ACL.
+
+Bricks hide them. Those of GlusterFS and of earlier releases do not, so whatever compares or copies xattrs skips them.
+"""
 XATTR_NAME_BYTES_MAX = 255
 XATTR_VALUE_BYTES_MAX = 65536
 
@@ -339,8 +345,14 @@ def unknown_path(gfid: Gfid) -> bytes:
 
 @lru_cache(maxsize=1024)
 def is_internal_xattr(key: str) -> bool:
-    """Return whether an xattr, such as the gfid, is internal to the brick. Callers cannot list or set these."""
-    return key in BRICK_XATTRS or key.startswith(("trusted.gfid2path.", "trusted.pgfid."))
+    """Return whether an xattr belongs to the brick, like the gfid, or to its file system. Callers cannot set these."""
+    return key in BRICK_XATTRS or key.startswith(("trusted.gfid2path.", "trusted.pgfid.", *XFS_XATTRS))
+
+
+@lru_cache(maxsize=1024)
+def is_visible_xattr(key: str) -> bool:
+    """Return whether callers may see a stored xattr. Any namespace that Linux does not define is a file system's."""
+    return key.startswith(XATTR_NAMESPACES) and not is_internal_xattr(key)
 
 
 @lru_cache(maxsize=1024)

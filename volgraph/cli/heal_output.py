@@ -257,7 +257,7 @@ def _conflict_lines(conflicts: Sequence[ConflictAt], spec: SpecWords, limit: flo
             if len(shown) > limit:
                 more = run_heal(f"to see {len(shown) - int(limit):,} more", "--info", "--list")
                 yield f"    {hint(more, spec)}"
-        others = below[path] - (len(group) if len(group) > 1 else 0)
+        others = below[path] - sum(each.path != path for each in group)
         if others:
             yield printable(f"    warning: each of these commands also resolves {others:,} more below {path}")
     if example:

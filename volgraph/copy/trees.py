@@ -23,6 +23,7 @@ from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, State
 from volgraph.graph._attrs import define
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 from volgraph.graph.xdata import HOLDER_KEY
+from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS
 
 from ..text import human
 from ..vfs.bricks import bricks_of
@@ -202,6 +203,7 @@ CAPABILITY = "security.capability"
 NEVER_COPIED = (
     *("trusted.afr.", "trusted.gfid", "trusted.pgfid.", "trusted.glusterfs.", "trusted.volgraph."),
     *("security.selinux", "security.ima", "security.evm"),
+    *FILE_SYSTEM_XATTRS,
 )
 """Prefixes of the xattrs by which a brick or the system describes one particular object."""
 

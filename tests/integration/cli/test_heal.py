@@ -227,6 +227,17 @@ def test_a_file_in_conflict_is_not_said_to_be_missing_beside_its_version(run: Ru
     assert "4 bytes, its file cannot be read (Input/output error)  " in run("versions", "m.vol")[1]
 
 
+def test_group_that_includes_the_root_warns_of_no_further_conflicts(run: Runner, tmp_path: Path) -> None:
+    put(tmp_path, {"a/f": "same", "b/f": "same"})
+    run("scrub", "m.vol")
+    for path in ("a", "a/f", "b", "b/f"):
+        os.setxattr(tmp_path / path, "user.colour", path[0].encode())
+    _, out, _ = run("scrub", "m.vol")
+
+    assert re.search(r"^conflict +/: 2 ", out, re.MULTILINE)
+    assert "more below" not in out
+
+
 def test_a_command_that_decides_more_than_its_line_says_so(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {f"{copy}/photos/{number}": f"on {copy}" for copy in "ab" for number in range(6)})
     put(tmp_path, {f"{copy}/photos/old/x": f"on {copy}" for copy in "ab"})

@@ -20,6 +20,7 @@ from volgraph.graph.sparse import next_data
 from volgraph.graph.xdata import ENCODED_KEY
 from volgraph.translators.common.baseline import CHECKSUM_BYTES
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
+from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS
 from volgraph.translators.storage.changelog import AFR_PREFIX, XATTROP, index_of, marked
 
 from ..changelog import ZEROS, Keys, Update, highest, is_dirty_key
@@ -199,6 +200,7 @@ INTERNAL_PREFIXES = (
     "trusted.bit-rot.",
     "glusterfs.",
     "link-count",
+    *FILE_SYSTEM_XATTRS,
 )
 """Prefixes of the xattrs that are private to each brick."""
 

@@ -42,6 +42,7 @@ from volgraph.graph.helpers import entries_of, read_in_full
 from volgraph.graph.sparse import PIECE_BYTES, ZERO_PAGE, copy_sparse, next_data, write_sparse
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
+from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS
 
 from ..attrs import ABSENT
 from ..backlog import (
@@ -67,7 +68,14 @@ from ..transaction import change_names, finish
 
 TARGET_BYTES_MAX = 4096
 
-INTERNAL_PREFIXES = ("trusted.gfid", "trusted.glusterfs.", "trusted.pgfid.", "glusterfs.", "trusted.volgraph.")
+INTERNAL_PREFIXES = (
+    "trusted.gfid",
+    "trusted.glusterfs.",
+    "trusted.pgfid.",
+    "glusterfs.",
+    "trusted.volgraph.",
+    *FILE_SYSTEM_XATTRS,
+)
 """Prefixes of the xattrs that are internal to a brick or a unify."""
 
 

@@ -10,13 +10,12 @@ import errno
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
-from itertools import filterfalse
 from typing import ClassVar
 
 from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.translators.storage.base import PADDING_KEY, RESERVED_IN_ROOT, is_internal_xattr
+from volgraph.translators.storage.base import PADDING_KEY, RESERVED_IN_ROOT, is_internal_xattr, is_visible_xattr
 from volgraph.translators.storage.changelog import AFR_PREFIX, ID_SUFFIX, index_of
 
 from .paths import NOWHERE, Found, Place, Where, itself
@@ -183,8 +182,8 @@ class InodeMetadata:
             return []
 
     def all(self, gfid: Gfid, at: Where) -> dict[str, bytes]:
-        """Return all xattrs except the brick's own bookkeeping."""
-        shown = filterfalse(is_internal_xattr, self.keys(gfid, at))
+        """Return all xattrs except those of the brick and its file system."""
+        shown = filter(is_visible_xattr, self.keys(gfid, at))
         return {key: value for key in shown if (value := self._get(at, key)) is not None}
 
     def some(self, gfid: Gfid, at: Where, wanted: frozenset[str]) -> dict[str, bytes]:

@@ -25,7 +25,7 @@ from typing import Any, ClassVar
 from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.status import Remedy, refusal
-from volgraph.translators.storage.base import is_internal_xattr
+from volgraph.translators.storage.base import is_visible_xattr
 from volgraph.translators.storage.changelog import index_of
 
 from .metadata import InodeMetadata
@@ -305,7 +305,7 @@ class SidecarMetadata(InodeMetadata):
         for key in super().keys(gfid, at):
             if not key.startswith("trusted.") and (value := self._get(at, key)) is not None:
                 found[key] = value
-        return {key: value for key, value in found.items() if not is_internal_xattr(key)}
+        return {key: value for key, value in found.items() if is_visible_xattr(key)}
 
     def some(self, gfid: Gfid, at: Where, wanted: frozenset[str]) -> dict[str, bytes]:
         found = {key: value for key, value in self._kept(gfid).items() if key in wanted}

@@ -18,8 +18,8 @@ from volgraph.translators.storage.base import (
     XATTR_NAMESPACES,
     check_name,
     check_xattr_name,
-    is_internal_xattr,
     is_pattern,
+    is_visible_xattr,
     matching,
 )
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE, XATTROP
@@ -217,7 +217,7 @@ def _may_reveal(key: str) -> bool:
         check_xattr_name(key)
     except OSError:
         return False
-    return not is_internal_xattr(key)
+    return is_visible_xattr(key)
 
 
 @define(eq=False)

@@ -18,6 +18,7 @@ from volgraph.translators.storage.base import (
     check_xattr_name,
     check_xattrs,
     is_internal_xattr,
+    is_visible_xattr,
     unknown_path,
 )
 from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY, XATTROP, apply_xattrop, index_of
@@ -82,7 +83,7 @@ class XattrFops:
             return Xattrs({name: self.node.brick.handles.path(gfid) or unknown_path(gfid)})
         if name == HANDLE_TIME_KEY:
             return Xattrs({name: b"%d" % self.node.brick.handles.handle_dir_ctime_ns(gfid)})
-        value = None if is_internal_xattr(name) else metadata.get(gfid, at, name)
+        value = metadata.get(gfid, at, name) if is_visible_xattr(name) else None
         if value is None:
             raise fail(errno.ENODATA, name)
         return Xattrs({name: value})
@@ -151,6 +152,8 @@ class XattrFops:
             return Acknowledged()
         if call.uid:
             access_checks.check_set_xattrs(self.node.brick, call, at, (name,))
+        if not is_visible_xattr(name):
+            raise fail(errno.EOPNOTSUPP, name)
         self.node.brick.marks.remove(gfid, at, name)
         return Acknowledged()
 
