@@ -118,7 +118,21 @@ def test_mirror_ignores_the_acl_alias_of_a_brick_that_shows_it(monkeypatch: pyte
     with file_system("b", "xfs"), volgraph.open_sync(write_spec()) as vol:
         vol.write_bytes("/f", b"data")
         vol.setxattr("/f", ACCESS, ACL)
-        assert vol.admin.heal(verify=True).clean
+        assert vol.heal(verify=True).clean
+
+
+# --- a file system that has shut down ---------------------------------------------------------------------------------
+
+
+def test_pool_without_periodic_checks_stays_writable_when_a_disk_dies() -> None:
+    with file_system("a", "tmpfs"), file_system("b", "xfs"):
+        assert command("init", "--pool", "p.vol", "a/p", "b/p")[0] == 0
+        with volgraph.open_sync("p.vol") as vol:
+            vol.mkdir("/before")
+            subprocess.run(["xfs_io", "-x", "-c", "shutdown", "b"], check=True)
+            vol.mkdir("/after")
+            vol.rename("/before", "/renamed")
+            assert sorted(vol.listdir("/")) == ["after", "renamed"]
 
 
 # --- xattr space ------------------------------------------------------------------------------------------------------

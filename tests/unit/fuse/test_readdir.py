@@ -3,7 +3,6 @@
 import pytest
 
 import volgraph
-from tests.support.clock import backend_options
 from tests.support.fuse.fake_kernel import fake_kernel, one_of_several
 from tests.support.mirrors import disk_mirror
 from volgraph.fuse import abi, readdir
@@ -19,7 +18,7 @@ NAMES = list("abcdefghi")
 @pytest.fixture(scope="module")
 def anyio_backend():
     """A mount needs asyncio."""
-    return "asyncio", backend_options("asyncio")
+    return "asyncio"
 
 
 async def opendir(mount):
@@ -108,7 +107,7 @@ async def test_offsets_survive_a_heal_that_reorders_the_entries(tmp_path):
         (tmp_path / "b/1").touch()
         whole = await remainder(mount, 0, await opendir(mount))
         assert names_of(whole) == ["0", "1", *NAMES]
-        await volume.admin.heal(full=True)
+        await volume.heal(verify=True)
         for position, (_, offset) in enumerate(whole, 1):
             assert await remainder(mount, offset) == whole[position:]
         assert await remainder(mount, 0) != whole

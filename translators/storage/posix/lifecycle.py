@@ -130,7 +130,8 @@ class PosixSettings(Leaf):
     health_check_interval: Converted[float] = option(
         duration(0),
         default=30.0,
-        help="the interval between checks that the disk can be written and read; 0: check only while the brick is down",
+        help="the interval between checks that the disk can be written and read;"
+        " 0: check only after an I/O error and while the brick is down",
     )
     health_check_timeout: Converted[float] = option(
         duration(0), default=20.0, help="the timeout of a health check, after which the brick goes down; 0: no limit"
@@ -417,6 +418,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
             self.tasks.start_daemon(self._worker.watch())
         else:
             self._worker = Worker(blocking.alone(), clock)
+        self._worker.on_error = self._check_after
         checks = Worker(blocking.alone(1), clock)
         self._watch = Watch(self, clock, self._worker, checks, self.health_check_interval, self.health_check_timeout)
         try:
@@ -645,7 +647,12 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
         """
         if error.errno == errno.EROFS:
             return self._opened is not None and not self._opened.read_only
-        return error.errno in (errno.EIO, errno.EUCLEAN) and self.health_check_interval > 0
+        return error.errno in (errno.EIO, errno.EUCLEAN)
+
+    def _check_after(self, error: BaseException) -> None:
+        """Request a health check if a call's error suggests a failed disk."""
+        if isinstance(error, OSError) and not self.fault and self.calls_for_check(error):
+            self._watch.check_soon()
 
     async def check_now(self) -> None:
         """Run a health check, at most once a second, and wait until it finishes or takes too long."""

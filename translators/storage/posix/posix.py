@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from inspect import iscoroutinefunction
+from typing import Any
 
 import attrs
 
@@ -149,11 +150,11 @@ class Posix(PosixLifecycle, DirectCopying):
     def wrap_fops(self, fops: FopTable) -> FopTable:
         """Choose how the fops run on this disk. Only the overrides of a subclass need wrapping."""
         on_worker = self.choose_thread()
-        if self.ctime and (on_worker or self.times.may_exist()):  # do not probe a disk that may hang
-            self._dispatch = self.times.enable()
+        has_times = self.ctime and (on_worker or self.times.may_exist())  # do not probe a disk that may hang
         if not on_worker:
+            self._dispatch = partial(self._run_inline, self.times.enable()) if has_times else self._run_inline
             return {}
-        worker = WorkerDispatch(self, self._dispatch)
+        worker = WorkerDispatch(self, self.times.enable() if has_times else operator.call)
         self._dispatch, self.locking = worker.dispatch, WorkerLockFops(self, self.objects)
         return {
             name: partial(worker.run_override, name, fop)
@@ -161,6 +162,13 @@ class Posix(PosixLifecycle, DirectCopying):
             if getattr(type(self), name) is not getattr(Posix, name)
             and not (hasattr(LockFops, name) or iscoroutinefunction(getattr(type(self), name)))
         }
+
+    def _run_inline(self, fop: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return fop(*args, **kwargs)
+        except OSError as error:
+            self._check_after(error)
+            raise
 
     def features(self, inherited: Features) -> Features:
         on_loop = not self._on_worker

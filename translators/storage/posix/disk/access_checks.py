@@ -233,8 +233,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 def retry_with_owner_access(fop: F) -> F:
     """Decorate a fop so that an internal call that the kernel refuses is retried with owner permissions added.
 
-    The fop must do its work when it is called, not when it is awaited. An error that suggests a disk failure also
-    triggers an early health check.
+    The fop must do its work when it is called, not when it is awaited.
     """
 
     @wraps(fop)
@@ -245,10 +244,6 @@ def retry_with_owner_access(fop: F) -> F:
             brick: Brick = self.node.brick
             if not call.internal or brick.privileged:
                 raise
-        except OSError as error:
-            if self.node.calls_for_check(error):
-                self.node.brick.on_displaced()
-            raise
         with with_owner_access(brick, _objects(args)):
             return fop(self, call, *args, **kwargs)
 

@@ -44,6 +44,8 @@ class Worker:
     clock: Clock
     timeout: float = math.inf
     on_timeout: Callable[[], None] = lambda: None
+    on_error: Callable[[BaseException], None] = lambda error: None
+    """Called on the event loop with the error of each call that fails."""
     epoch: int = field(init=False, default=0)
     """A generation number that `give_up` increments. Calls queued in an earlier generation do not start."""
     closed: bool = field(init=False, default=False)
@@ -128,6 +130,7 @@ class Worker:
         try:
             reply.resolve(result.result())
         except BaseException as error:
+            self.on_error(error)
             reply.reject(error)
         if not self._outstanding:
             self._idle.resolve(None)
@@ -247,9 +250,9 @@ class WatchedBrick(Protocol):
 class Watch:
     """The health check loop of one brick.
 
-    It checks every `interval` seconds (0: only while the brick is down or read-only), and takes the brick down if a
-    check fails or takes longer than `timeout` (0: no limit). `work` runs the brick's fops; the brick does not come up
-    while one of them hangs.
+    It checks every `interval` seconds (0: only while the brick is down or read-only) and on request, and takes the
+    brick down if a check fails or takes longer than `timeout` (0: no limit). `work` runs the brick's fops; the brick
+    does not come up while one of them hangs.
     """
 
     brick: WatchedBrick

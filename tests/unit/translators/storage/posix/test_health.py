@@ -246,6 +246,39 @@ async def test_interval_0_means_no_check(tmp_path: Path) -> None:
     assert not (tmp_path / ".glusterfs" / "health_check").exists()
 
 
+class Dying(SickDisk):
+    """Once `dead`, fails every call with EIO, except those that only manage descriptors."""
+
+    dead = False
+
+    def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+        if self.dead and name not in ("dup", "close"):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return call(*args, **more)
+
+
+FOPS_ON_A_DEAD_DISK = {
+    "mkdir": lambda hand, fd: hand.brick.mkdir(hand.call(), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0),
+    "readv": lambda hand, fd: hand.brick.readv(Call(), fd, 4, 0),
+    "writev": lambda hand, fd: hand.brick.writev(Call(), fd, b"x", 0),
+    "fsync": lambda hand, fd: hand.brick.fsync(Call(), fd),
+    "fstat": lambda hand, fd: hand.brick.fstat(Call(), fd),
+}
+
+
+@pytest.mark.parametrize("io_mode", ["inline", "worker"])
+@pytest.mark.parametrize("fop", FOPS_ON_A_DEAD_DISK)
+async def test_eio_triggers_a_check_even_with_interval_0(tmp_path: Path, io_mode: str, fop: str) -> None:
+    disk = Dying()
+    async with running(tmp_path, "auto", seams_with(disk), io_mode=io_mode, health_check_interval=0) as hand:
+        fd = await hand.opened(await hand.file(b"f", b"data"))
+        disk.dead = True
+        with pytest.raises(OSError):
+            await FOPS_ON_A_DEAD_DISK[fop](hand, fd)
+        await told(hand.brick, State.DOWN)
+        disk.dead = False
+
+
 async def test_a_check_leaves_no_descriptor_and_writes_where_glusterfs_does(tmp_path: Path) -> None:
     async with running(tmp_path, **OFTEN) as hand:
         file = tmp_path / ".glusterfs" / "health_check"

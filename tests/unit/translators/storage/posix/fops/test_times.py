@@ -1,6 +1,5 @@
 """storage/posix keeps the times of GlusterFS's clients (`trusted.glusterfs.mdata`) on a brick that has them."""
 
-import operator
 import os
 import stat
 from collections.abc import AsyncIterator
@@ -86,7 +85,7 @@ async def test_a_brick_without_such_times_neither_keeps_nor_begins_any(tmp_path:
 
         assert on_disk(hand) is None
         assert on_disk(hand, ".") is None
-        assert hand.brick._dispatch is operator.call, "they cost it nothing"
+        assert hand.brick._dispatch == hand.brick._run_inline, "they cost it nothing"
 
 
 async def test_a_stamp_is_what_is_told_of_an_object_and_its_parent(hand: Hand) -> None:
