@@ -71,7 +71,8 @@ jobs:
         run: |
           apt-get -qq update
           apt-get -qq -y install git make python3-venv libpython3.11-testsuite fuse3 attr \
-            glusterfs-server glusterfs-client rsync btrfs-progs chromium rclone
+            glusterfs-server glusterfs-client rsync btrfs-progs xfsprogs chromium rclone \
+            iproute2 nfs-ganesha nfs-ganesha-vfs libnfs-utils samba smbclient
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v5
         with:
