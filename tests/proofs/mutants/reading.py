@@ -6,6 +6,7 @@ import errno
 import os
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from itertools import pairwise
 from typing import Any
 from unittest import mock
 
@@ -18,6 +19,7 @@ from volgraph.translators.cluster.afr import replicas as suspects
 from volgraph.translators.cluster.afr.changelog import Kind, packed
 from volgraph.translators.cluster.afr.locks.open_fds import OpenFiles
 from volgraph.translators.cluster.afr.read import inode_read, inspection, lookup
+from volgraph.translators.cluster.afr.read.readdir import JoinedListing
 from volgraph.translators.cluster.afr.reconcile.entry import DirEntry, Judging, Selection
 from volgraph.translators.cluster.afr.replica_set import ReplicaSet
 from volgraph.translators.cluster.afr.replicas import Inspection, Replicas
@@ -287,6 +289,26 @@ def any_copy_goes_on_with_a_listing() -> AbstractContextManager[object]:
     return mock.patch.object(Afr, "_list", listed)
 
 
+def a_complete_listing_cannot_be_resumed() -> AbstractContextManager[object]:
+    page = JoinedListing.page
+
+    async def ending_early(self: JoinedListing, *args: Any) -> Entries:
+        return Entries([], end=True) if self._is_complete else await page(self, *args)
+
+    return mock.patch.object(JoinedListing, "page", ending_early)
+
+
+async def a_seek_backwards_after_the_end() -> None:
+    async with stage(2) as (one,):
+        for number in range(3):
+            await one.make(b"%d" % number)
+        fd = Fd(ROOT_GFID, is_dir=True)
+        await one.afr.opendir(one.call, Loc(ROOT_GFID), fd)
+        for entry, following in pairwise((await one.afr.readdir(one.call, fd, 1 << 16, 0)).entries):
+            names = [each.name for each in (await one.afr.readdir(one.call, fd, 1, entry.offset)).entries]
+            must(names == [following.name], "posix-semantics", f"listed after {entry.name!r}: {names}")
+
+
 async def a_listing_whose_child_goes_away() -> None:
     async with stage(2, quorum_type="none", read_subvolume="b0") as (one,):
         one.connections[1].go_down()
@@ -397,6 +419,12 @@ READING = (
         "a listing goes on where another copy has other offsets",
         any_copy_goes_on_with_a_listing,
         by_scenario(a_listing_whose_child_goes_away),
+    ),
+    Mutant(
+        "L84",
+        "a listing that is resumed after it has reached its end omits entries",
+        a_complete_listing_cannot_be_resumed,
+        by_scenario(a_seek_backwards_after_the_end),
     ),
     Mutant(
         "L80",

@@ -46,6 +46,12 @@ AS_WELL = {errno.EIO: (errno.EUCLEAN,)}
 """What a fop may answer for an error of the disk: EIO about one object alone means that it is damaged."""
 
 
+@pytest.fixture(autouse=True)
+def _no_check_after_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A health check runs on its own thread, and its calls and descriptors would be counted as the fop's."""
+    monkeypatch.setattr(Posix, "calls_for_check", lambda self, error: False)
+
+
 # --- the judge --------------------------------------------------------------------------------------------------------
 
 
