@@ -98,6 +98,14 @@ class Healable(ABC):
         """Return the progress of the running heal, if there is one."""
         return None
 
+    def scanned(self) -> int:
+        """Return how many entries the running walks have visited, apart from those that `progress` covers."""
+        return 0
+
+    async def record_leaves(self, counts: Mapping[str, int]) -> None:
+        """Store how many replicas are behind these protocol clients, so that `history` has it when they are offline."""
+        return
+
     async def history(self) -> HealHistory:
         """Return the times of earlier heals. This is also called while the node is down."""
         return HealHistory()
@@ -380,6 +388,8 @@ class MigrationReport:
     left: list[Unmoved] = field(factory=list)
     more_copies: int = 0
     """Number of files that stay because the children where they belong would keep fewer replicas."""
+    scanned: int = 0
+    """Number of directory entries visited. Each pass counts them again."""
 
 
 MigrationProgress = Callable[[MigrationReport], object]

@@ -313,3 +313,5 @@ class HealHistory:
     """When the last comparison of all files ended."""
     last_change: float | None = None
     """While a replica is missing: when the others were last changed, or compared with all replicas."""
+    leaves: tuple[tuple[str, int], ...] = ()
+    """The counts above 1 that `Healable.record_leaves` has stored, by the name of a protocol client."""

@@ -7,20 +7,50 @@ objects under one name.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+from typing import TypeAlias
 
 from .graph import copies_below
 from .healing import HealReport, NamedPath
 from .helpers import entries_of
+from .runtime.tasks import checkpoint
 from .translator import State, Translator
 from .types import ROOT_GFID, Call, Gfid, Iatt, Loc
+
+Step: TypeAlias = Callable[[], Awaitable[None]]
+"""What a walk awaits before each entry."""
+
+
+class WalkCounter:
+    """Counts the entries that the running walks of one node have visited, for `Healable.scanned`."""
+
+    def __init__(self) -> None:
+        self.scanned = 0
+
+    @contextmanager
+    def walking(self) -> Iterator[Step]:
+        """Yield the step of one walk, which counts an entry and lets other tasks run."""
+        own = 0
+
+        async def step() -> None:
+            nonlocal own
+            own += 1
+            self.scanned += 1
+            await checkpoint()
+
+        try:
+            yield step
+        finally:
+            self.scanned -= own
 
 
 async def listing(node: Translator, call: Call, directory: Gfid) -> dict[bytes, Iatt]:
     """List a directory with attributes. Entries without any, such as those added out of band, are omitted."""
     found = dict[bytes, Iatt]()
     for entry in await entries_of(node, call, directory, attributes=True):
+        if entry.iatt is None:
+            await checkpoint()
         with suppress(OSError):
             found[entry.name] = entry.iatt or (await node.lookup(call, Loc(parent=directory, name=entry.name))).iatt
     return found

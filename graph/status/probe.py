@@ -128,6 +128,7 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
         removes.update(each.removes)
     damaged = {replica: tuple(paths) for each in backlogs.values() for replica, paths in each.damaged.items()}
     since = {name: member.offline_since for node in nodes for name, member in members_of(node).items()}
+    leaves = {name: count for each in probes.values() if each.history for name, count in each.history.leaves}
     problems = _problems_by_node(nodes, probes)
     made, own = dict[Translator, NodeStatus](), set(own_nodes(top))
     for node in nodes:
@@ -160,11 +161,13 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
             damaged=damaged.get(name, ()),
             away_since=None if is_up else since.get(name),
             progress=None if (worker := healer or follower) is None else worker.progress(),
+            scanned=0 if healer is None else healer.scanned(),
             healed_at=history.healed_at,
             compared_at=history.compared_at,
             last_change=history.last_change,
             versions=probed.conflict_copies,
             behind=probed.behind,
+            leaves=leaves.get(name, 0),
             server="" if remote is None else remote.server,
             standbys=() if remote is None else tuple(map(str, remote.standbys)),
             is_pool=is_pool,

@@ -61,6 +61,10 @@ class Code(StrEnum):
     """Every active replica is empty, and an inactive one may have the volume's files."""
     NOT_IN_USE = "not-in-use"
     """A replica is back, and some running client does not use it yet."""
+    LOST_FILES = "lost-files"
+    """A pool may list files that none of its disks has."""
+    ADOPTION_UNFINISHED = "adoption-unfinished"
+    """The disks of a pool may have files that it does not list yet."""
     UNKNOWN = "unknown"
     """The node gave a reason as text only, as older peers and plugins without `diagnose` do."""
 

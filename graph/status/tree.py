@@ -35,6 +35,7 @@ class NodeStatus:
     - `health`: warnings. A stale replica has `misses N`. A brick that is up may be `suspect` (its machine went down
       while it was in use), `full` or `read-only`. A mirror also lists its quarantined replicas.
     - `placement`: its declarations for the placement rule. None if glusterd chose it, or its server is too old.
+    - `scanned`: the number of entries that its running checks have visited so far.
 
     For a leaf:
 
@@ -73,6 +74,7 @@ class NodeStatus:
     For a protocol client:
 
     - `behind`: the status of the served volume, if the server reported it.
+    - `leaves`: how many replicas that volume had at the last heal, if it had several. Otherwise 0.
     - `server`: the server in use, as HOST:PORT. `standbys`: the other entries of its `remote-host`.
 
     For a volume behind a server:
@@ -117,6 +119,8 @@ class NodeStatus:
     placement: Placement | None = None
     cli_version: int = 0
     """In the top node of a served volume, the `CLI_VERSION` of its server, which decides how hints are spelled."""
+    scanned: int = 0
+    leaves: int = 0
 
     def __repr__(self) -> str:
         """Return a short form for notebooks: `<mirror up: a up, b down>`."""
@@ -328,6 +332,8 @@ def node_from_json(value: object) -> NodeStatus:
         healed_at=fields.time("healed_at"),
         compared_at=fields.time("compared_at"),
         last_change=fields.time("last_change"),
+        scanned=fields.count("scanned") or 0,
+        leaves=fields.count("leaves") or 0,
         versions=fields.count("versions") or 0,
         behind=None if behind is None else node_from_json(behind),
         server=fields.get("server", str, ""),

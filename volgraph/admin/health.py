@@ -40,7 +40,7 @@ from volgraph.graph.status.tree import (
 )
 
 Verdict: TypeAlias = Literal["healthy", "degraded", "healing", "conflicts", "down"]
-"""In order of increasing severity. If several apply, the most severe wins."""
+"""The verdict of a volume is that of its most severe finding (see `_severity`)."""
 VERDICTS: tuple[Verdict, ...] = get_args(Verdict)
 
 
@@ -157,17 +157,24 @@ def progress_of(tree: NodeStatus) -> HealProgress | None:
 def _redundancy(node: NodeStatus) -> Redundancy:
     """Count the replicas at and below a node, including those behind servers."""
     below = [node.behind] if node.behind else [each for each in node.children if each.name != node.namespace]
-    parts = [_redundancy(each) for each in below] or [Redundancy(1, 1)]
+    parts = [_redundancy(each) for each in below] or [Redundancy(1, node.leaves or 1)]
     if node.is_mirror:
         # A problem of the mirror itself, such as replicas that differ, does not show which of them are good.
         is_known = not node.problems_of(Impact.DEGRADED) and all(part.good is not None for part in parts)
         good = sum(part.good or 0 for part in parts) if is_known else None
         total = sum(part.total for part in parts)
+        if good == total and node.progress is not None and node.pending:  # a running heal does not count per replica
+            good = None
     else:
         mirrored = [] if node.is_pool else [part for part in parts if part.total > 1]
         good, total = min(mirrored or parts, key=lambda part: (part.good or 0, -part.total))
     is_good = node.is_active and not (node.misses or node.damaged or node.has(Code.SUSPECT))
     return Redundancy(good if is_good else 0, total)
+
+
+def leaves_of(tree: NodeStatus) -> int:
+    """Return how many replicas a volume has, good or not."""
+    return _redundancy(tree).total
 
 
 def is_tiered(tree: NodeStatus) -> bool:
@@ -189,7 +196,8 @@ def judge(tree: NodeStatus, spec: SpecWords) -> Health:
     """Derive the health from a status tree. `spec` appears in the remedies, and should be as the user gave it."""
     found = (*_findings(tree), *misplacements(outline_of_status(tree)))
     findings = [spec.resolve_problem(finding) for finding in dict.fromkeys(found)]
-    findings.sort(key=lambda each: (-VERDICTS.index(_verdict(each)), not any(step.urgent for step in each.remedies)))
+    unused = {(each.code, node.name) for node in with_served(tree) for each in node.problems_of(Impact.QUARANTINED)}
+    findings.sort(key=lambda each: _severity(each, (each.code, each.node) in unused), reverse=True)
     verdict = _verdict(findings[0]) if findings else "healthy"
     facts = "; ".join(dict.fromkeys(finding.message for finding in findings))
     commands = dict[tuple[str, str], NextCommand]()
@@ -220,6 +228,26 @@ def _verdict(finding: Problem) -> Verdict:
     if finding.impact is Impact.NOTICE:
         return "healthy"
     return "conflicts" if finding.code == Code.CONFLICTS else "healing" if finding.code == Code.HEALING else "degraded"
+
+
+_MISSING_DATA = (Code.OFFLINE, Code.LEFT_OUT, Code.DAMAGED, Code.LOST_FILES, Code.ADOPTION_UNFINISHED)
+"""The findings by which files or their copies are unavailable, and that no running heal resolves."""
+_NOT_BEING_HEALED = (Code.STALE, Code.UNFINISHED, Code.FULL, Code.READ_ONLY)
+"""The other findings that outrank a running heal. A mirror that is healing reports neither of the first two."""
+
+
+def _severity(finding: Problem, is_quarantine: bool) -> tuple[bool, ...]:
+    """Return the key that ranks findings. Each criterion outweighs all that follow it."""
+    verdict = _verdict(finding)
+    return (
+        verdict == "down",
+        verdict == "conflicts",
+        verdict != "healthy",
+        any(remedy.urgent for remedy in finding.remedies),
+        verdict == "degraded" and (is_quarantine or finding.code in _MISSING_DATA),
+        verdict == "degraded" and finding.code in _NOT_BEING_HEALED,
+        verdict == "healing",
+    )
 
 
 def _plain(text: str, verdict: Verdict) -> str:

@@ -16,21 +16,22 @@ import json
 import logging
 import math
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import anyio
 import attrs
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, State, Translator, fail
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, State, Translator, children_first, fail
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.admin import Remote, find_all
+from volgraph.graph.admin import Remote, find_all, mirrors_in
 from volgraph.graph.healing import HealCode, HealItem, HealReport, NamedPath
 from volgraph.graph.status.probe import status_behind
 from volgraph.graph.status.tree import Fields, NodeStatus, nodes_of, with_served
 from volgraph.graph.xdata import HEAL_KEY
 
 from .encoding import report_from_json
+from .health import leaves_of
 
 log = logging.getLogger("volgraph")
 
@@ -87,6 +88,8 @@ class Subtrees:
         """Run one pass on all servers concurrently. Return what was healed behind each client, if anything."""
         self.passes_left -= 1
         remotes = find_all((node for node in self.graph.nodes if node.state is State.UP), Remote)
+        if not self._latest and self.path == "/":
+            await self._record_leaves(remotes)
         reports = {client: HealReport() for client in remotes}
         request = Request("", self.path, verify, None if self.rate == math.inf else self.rate)
 
@@ -108,6 +111,18 @@ class Subtrees:
             if self.progress is not None and report.healed:
                 self.progress(HealReport(report.healed))
         return {client: report.healed for client, report in reports.items() if report.healed}
+
+    async def _record_leaves(self, remotes: Mapping[Translator, Remote]) -> None:
+        """Have each mirror store the number of replicas behind its servers, which cannot report it when offline."""
+        for node, mirror in mirrors_in(self.graph.nodes).items():
+            counts = dict[str, int]()
+            for client in filter(remotes.__contains__, children_first(node) if node.state is State.UP else ()):
+                if remotes[client].server_heals is False:
+                    counts[client.name] = 1
+                elif (served := await status_behind(client)) is not None:
+                    counts[client.name] = leaves_of(served)
+            if counts:
+                await mirror.record_leaves(counts)
 
     def add_to(self, report: HealReport) -> None:
         """Add the results of all passes to the report of the local mirrors."""

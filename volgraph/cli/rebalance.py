@@ -29,7 +29,7 @@ from .common import (
     run,
     spec_options_of,
 )
-from .heal_output import Speed, hint_lines
+from .heal_output import PeriodicProgress, Speed, hint_lines
 
 if TYPE_CHECKING:
     from volgraph.graph.admin import MigrationReport
@@ -133,17 +133,17 @@ def _on_interrupt(resume: Remedy, spec: SpecWords) -> Iterator[None]:
 
 @contextmanager
 def _progress(title: str, has_end: bool) -> Iterator[Callable[[MigrationReport], None]]:
-    """Show progress, speed and time left on the terminal.
+    """Show progress, speed and time left: live on a terminal, otherwise once a minute.
 
     A balance has no known total (`has_end` is false), because that depends on the sizes of the files it encounters.
     """
-    with at_work(title) as show:
+    with at_work(title, PeriodicProgress(title, time.monotonic).say) as show:
         speed = Speed(time.monotonic)
 
         def step(moved: MigrationReport) -> None:
             rate, rest = speed.of(moved.bytes), max(moved.total_bytes - moved.bytes, 0)
             if not has_end:
-                show(f"{moved.files:,} files, {human(moved.bytes)}, {human(int(rate))}/s")
+                show(f"{moved.files:,} files, {human(moved.bytes)}, {human(int(rate))}/s, {moved.scanned:,} scanned")
                 return
             files, size = (
                 f"{moved.files:,} of {moved.total:,} files",

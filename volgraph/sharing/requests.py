@@ -97,14 +97,14 @@ def _findings_from_json(value: Any) -> list[Finding]:
 def _migration_as_json(report: MigrationReport, with_unmoved: bool = True, version: int = 2) -> Any:
     left = report.left if with_unmoved else ()
     unmoved = [[os.fsdecode(each.path), *_note_as_json(each.why, each.remedies, version)] for each in left]
-    return [report.files, report.bytes, report.total, report.total_bytes, report.more_copies, unmoved]
+    return [report.files, report.bytes, report.total, report.total_bytes, report.more_copies, report.scanned, unmoved]
 
 
 def _migration_from_json(value: Any) -> MigrationReport:
     *numbers, unmoved = value
-    files, size, total, total_size, *copies = map(int, numbers)  # an owner of version 1 may omit the copies
+    files, size, total, total_size, *newer = map(int, numbers)  # older owners send fewer numbers
     left = [Unmoved(os.fsencode(path), *_note_from_json(*why)) for path, *why in unmoved]
-    return MigrationReport(files, size, total, total_size, left, sum(copies[:1]))
+    return MigrationReport(files, size, total, total_size, left, *newer[:2])
 
 
 def _problems_as_json(problems: Sequence[Problem]) -> Any:

@@ -368,7 +368,7 @@ def test_a_decision_behind_a_server_names_the_spec_of_that_server() -> None:
     )
 
     assert [(each.line, each.host) for each in judged(brick("far", behind=served, server="nas:1")).commands] == [
-        *((HEAL, ""), ("volgraph accept /etc/nas.vol b", "nas"))
+        *(("volgraph accept /etc/nas.vol b", "nas"), (HEAL, ""))
     ]
 
 
@@ -504,7 +504,7 @@ def test_the_text_of_an_older_peer_is_shown_and_never_parsed() -> None:
     health = ["b kept out: " + why, "news"]
     older = judged(node_from_json({"name": "m", "state": "up", "health": health, "children": children}))
 
-    assert findings(older) == [("stale", "a"), ("unknown", "b"), ("offline", "c"), ("unknown", "m"), ("full", "a")]
+    assert findings(older) == [("unknown", "b"), ("offline", "c"), ("stale", "a"), ("full", "a"), ("unknown", "m")]
     assert commands(older) == [RM, HEAL]
     assert all(text in str(older) for text in (why, way_back, "news"))
 

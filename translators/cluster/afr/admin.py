@@ -35,7 +35,7 @@ from .changelog import Field
 from .heal.conflict_copies import count_conflict_copies
 from .heal.conflicts import backlog_of, entry_conflicts, with_versions
 from .heal.context import lacking
-from .heal.history import history_of, note_undecided
+from .heal.history import history_of, note_undecided, store_leaves, stored_leaves
 from .heal.lost_files import LostEntry, copies_elsewhere, lost_behind_servers, prepare_discard, recover_lost_files
 from .heal.pending import copies_with_counters, is_conflict
 from .heal.throttle import ScrubThrottle, Throttle
@@ -85,7 +85,11 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
     async def history(self) -> HealHistory:
         afr, history = self.afr, await history_of(self.afr)
         changed = await last_change(afr) if 0 < len(afr.replicas.up) < len(afr.children) else None
-        return HealHistory(history.healed_at or None, history.compared_at or None, changed)
+        leaves = tuple((await stored_leaves(afr)).items())
+        return HealHistory(history.healed_at or None, history.compared_at or None, changed, leaves)
+
+    async def record_leaves(self, counts: Mapping[str, int]) -> None:
+        await store_leaves(self.afr, counts)
 
     async def conflict_copies(self) -> int:
         """A pool's namespace has none, because its entries stand for files in other mirrors."""

@@ -387,6 +387,8 @@ class Superblock:
     """Where conflict copies were saved, newest first."""
     replica_rules: tuple[str, ...] = ()
     """The `replicate` rules that were last applied to all files (see `ReplicaCounts.stamp`)."""
+    leaves: Mapping[str, int] = field(factory=dict)
+    """The number of replicas behind each protocol client whose server has several. Only `status` uses it."""
 
     def has_retired(self, disk: bytes) -> bool:
         """Return whether this replica knows that the disk with this UUID was replaced or removed."""
@@ -413,6 +415,16 @@ def _decode_rules(value: bytes) -> tuple[str, ...]:
     return tuple(os.fsdecode(value).split("\0"))
 
 
+def _decode_leaves(value: bytes) -> dict[str, int]:
+    version, *items = _decode_names(value)
+    matches = [re.fullmatch(r"(.+)=([0-9]{1,6})", item) for item in items if version == "1"]
+    return {match[1]: int(match[2]) for match in matches if match}
+
+
+def _encode_leaves(counts: Mapping[str, int]) -> bytes:
+    return _encode_names(["1", *(f"{name}={count}" for name, count in sorted(counts.items()))])
+
+
 IDENTITY = Field("identity", ID_SUFFIX, Identity.decode, Identity.encode, probed=True)
 GENERATIONS = Field("generations", GENERATION_SUFFIX, _decode_number, NUMBER.pack, probed=True)
 """The only field with several keys: one for each position, as in `trusted.afr.<afr>.0.volgraph-milestone`."""
@@ -430,6 +442,8 @@ FIELDS = (
     Field("scrub_cursor", f".compared{ID_SUFFIX}", bytes, bytes),
     Field("conflict_copies", f".versions{ID_SUFFIX}", _decode_conflict_copies, _encode_conflict_copies),
     Field("replica_rules", f".wanted{ID_SUFFIX}", _decode_rules, lambda rules: os.fsencode("\0".join(rules))),
+    # With `ID_SUFFIX`, earlier releases would take this key for the identity of another mirror.
+    Field("leaves", f".leaves{GENERATION_SUFFIX}", _decode_leaves, _encode_leaves),
 )
 PROBED = tuple(each.name for each in FIELDS if each.probed)
 _BY_NAME = {each.name: each for each in FIELDS}

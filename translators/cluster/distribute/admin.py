@@ -10,13 +10,12 @@ import errno
 import os
 from contextlib import suppress
 
-import anyio.lowlevel
-
 from volgraph.graph import Call, Gfid, Loc, Translator, children_first
-from volgraph.graph._attrs import frozen
+from volgraph.graph._attrs import field, frozen
 from volgraph.graph.admin import Healable
 from volgraph.graph.healing import HealItem, HealReport, HealRequest, NamedPath
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.walk import Step, WalkCounter
 
 from .layout import is_link, linkto_of
 from .lookup import settle_name
@@ -28,6 +27,7 @@ class DistributeAdmin(Healable):
     """Implements `Healable` for one distribute. It has no backlog: a lookup heals the directory that it finds."""
 
     children: Children
+    _walks: WalkCounter = field(init=False, factory=WalkCounter)
 
     is_mirror = False
 
@@ -36,6 +36,9 @@ class DistributeAdmin(Healable):
 
     async def heal(self, request: HealRequest) -> HealReport:
         return HealReport()
+
+    def scanned(self) -> int:
+        return self._walks.scanned
 
     async def finish(self, report: HealReport, verified: tuple[bytes, Gfid] | None) -> None:
         """Where children have different files under one name, rename the hidden ones and add them to the report.
@@ -47,19 +50,22 @@ class DistributeAdmin(Healable):
         paths = {bytes(item.path): item.gfid for item in report.healed if item.path is not None}
         changed = {parent: paths[parent] for parent in set(map(os.path.dirname, paths)) if parent in paths}
         todo = [] if verified is None else [verified]
-        while todo:
-            await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
-            todo += (await self._settle_duplicates(*todo.pop(), report)).items()
-        if verified is None or verified[0] != b"/":
-            for path, directory in changed.items():
-                await self._settle_duplicates(path, directory, report)
+        with self._walks.walking() as step:
+            while todo:
+                todo += (await self._settle_duplicates(*todo.pop(), report, step)).items()
+            if verified is None or verified[0] != b"/":
+                for path, directory in changed.items():
+                    await self._settle_duplicates(path, directory, report, step)
 
-    async def _settle_duplicates(self, path: bytes, directory: Gfid, report: HealReport) -> dict[bytes, Gfid]:
+    async def _settle_duplicates(
+        self, path: bytes, directory: Gfid, report: HealReport, step: Step
+    ) -> dict[bytes, Gfid]:
         """Settle the duplicate names in one directory. Return its subdirectories by path."""
         children, below, files = self.children, dict[bytes, Gfid](), dict[bytes, set[Gfid]]()
         for child in children.all:
             with suppress(OSError):  # the mirror has already reported what it cannot list
                 for entry in await entries_of(child, children.own_call(), directory, attributes=True):
+                    await step()
                     if entry.iatt is not None and not entry.iatt.is_dir:
                         files.setdefault(entry.name, set()).add(entry.iatt.gfid)  # a link file has its target's gfid
                     elif entry.iatt is not None and entry.name not in (b".", b".."):

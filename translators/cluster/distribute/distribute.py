@@ -168,6 +168,7 @@ class Distribute(Translator, Placed):
     )
 
     dht: Children = attrs.field(init=False, repr=False)
+    _admin: DistributeAdmin = attrs.field(init=False, repr=False)
     _inner_locks: InnerLocks = attrs.field(init=False, factory=InnerLocks, repr=False)
     _waits_for_children: bool = attrs.field(init=False, default=True, repr=False)
     """True until every child has reported its state, or `INITIAL_STATE_SECONDS` have passed."""
@@ -180,6 +181,7 @@ class Distribute(Translator, Placed):
         patterns = [each for each in (self.extra_names, self.rsync_names) if each != NO_PATTERN]
         free_space = FreeSpace(self, self.kept_free, self.by_size)
         self.dht = Children(self, [re.compile(each.encode()) for each in patterns], self.leaving, free_space)
+        self._admin = DistributeAdmin(self.dht)
 
     def placement(self) -> Placement:
         """As a replica it would keep no journal, and could not fill a replaced disk."""
@@ -188,8 +190,7 @@ class Distribute(Translator, Placed):
         return Placement(assumes={Assumption.NO_MIRROR}, reserves={OWN_PREFIX})
 
     def implementation(self, protocol: type[R]) -> R | None:
-        admin = DistributeAdmin(self.dht)
-        return super().implementation(protocol) or (admin if isinstance(admin, protocol) else None)
+        return super().implementation(protocol) or (self._admin if isinstance(self._admin, protocol) else None)
 
     async def start(self) -> None:
         self.dht.owner_salt = self.seams.random.getrandbits(64).to_bytes(8, "big")

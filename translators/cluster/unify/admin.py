@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import suppress
 from functools import partial
 
-import anyio.lowlevel
 import attrs
 
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, State, Translator, children_first
@@ -29,6 +28,7 @@ from volgraph.graph.healing import HealReport, HealRequest
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.status import Code, Impact, Problem, Remedy, cause_of, remedies_of
 from volgraph.graph.status.diagnosis import causes, diagnose
+from volgraph.graph.walk import Step
 
 from . import membership, problems
 from .backlog import is_at
@@ -66,6 +66,12 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         if members.unify.state is State.UP:
             found += [*self._verification_errors(), *self._disk_problems(), *self._file_problems()]
         return found
+
+    async def investigate(self) -> list[Problem]:
+        """Reload the flags that `diagnose` reports, if another client may have changed them."""
+        if self._members.is_verified and not self._members.is_exclusive:
+            await membership.read_flags(self._members)
+        return []
 
     def _verification_errors(self) -> Iterator[Problem]:
         """Yield why the members failed their last verification, unless one was merely offline."""
@@ -105,6 +111,9 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         members = self._members
         if members.may_have_lost:
             yield problems.lost_files(members.name)
+        if members.adoption_unfinished and members.namespace_trusted:
+            disks = [child.name for child in members.children if members.is_unadopted(child)]
+            yield problems.unfinished_adoption(members.name, disks)
         if members.may_have_duplicates:
             yield problems.duplicate_files(members.name)
         if members.has_too_few_copies:
@@ -120,6 +129,9 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
     async def heal(self, request: HealRequest) -> HealReport:
         return HealReport()
 
+    def scanned(self) -> int:
+        return self._members.walks.scanned
+
     async def prepare(self, verify: bool) -> bool:
         """Remove the entries of lost files that a mirror above has elsewhere. Return whether files may be lost.
 
@@ -132,7 +144,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
             if verify or members.may_have_lost:
                 check = ConsistencyCheck(members, discard=True, spares=partial(mirror.other_replicas, replica))
                 with suppress(OSError):  # an offline disk may have the files
-                    await members.tasks.start(check.run())
+                    await check.run()
         return bool(mirrors) and members.may_have_lost
 
     def _active_above(self) -> Iterator[tuple[Replicating, Translator]]:
@@ -156,9 +168,10 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
                     if (result := await resolve_location_record(self._members, item.gfid)) and result.clean:
                         report.split_brain.remove(item)
                         report.healed += [attrs.evolve(each, path=item.path) for each in result.healed]
-        await self._look_up_directories()
+        with self._members.walks.walking() as step:
+            await self._look_up_directories(step)
 
-    async def _look_up_directories(self) -> None:
+    async def _look_up_directories(self, step: Step) -> None:
         """Look up every directory, and every entry that is listed without attributes. Failures are skipped.
 
         A lookup creates the directories that a child lacks, and recovers interrupted operations. Below a mirror it is
@@ -167,10 +180,10 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         unify, todo = self._members.unify, [ROOT_GFID]
         call = self._members.own_call() if any(mirrors_above(unify)) else Call()
         while todo:
-            await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
             directory = todo.pop()
             with suppress(OSError):
                 for entry in await entries_of(unify, call, directory, attributes=True):
+                    await step()
                     if entry.iatt is None or entry.iatt.is_dir:
                         with suppress(OSError):
                             iatt = (await unify.lookup(call, Loc(parent=directory, name=entry.name))).iatt
@@ -182,7 +195,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         self, below: bytes = b"/", *, adopt: bool = False, keep: str = "", change: bool = True, discard: bool = False
     ) -> list[Finding]:
         check = ConsistencyCheck(self._members, adopt, below, keep, change, discard, self._has_too_few)
-        return await self._members.tasks.start(check.run())
+        return await check.run()
 
     async def require_complete(self) -> None:
         await membership.verify_members(self._members)

@@ -146,24 +146,17 @@ async def _follow(nodes: Sequence[Translator], call: Call, gfid: Gfid, lists: Li
     return found
 
 
-async def heal(members: Members, gfid: Gfid, outcomes: Sequence[Outcome[LookedUp]]) -> None:
+async def heal(members: Members, entry: LookedUp, outcomes: Iterable[Outcome[LookedUp]]) -> None:
     """Copy a directory's ACLs from the namespace to each child on which they differ.
 
-    `outcomes` are the children's replies to a lookup that requested `KEYS`.
+    `entry` and `outcomes` are the replies of the namespace and the children to a lookup that requested `KEYS`.
     """
-    asked = members.own_call(dict.fromkeys(KEYS, 0))
-    wanted = _lists((await members.namespace.lookup(asked, Loc(gfid))).xdata)
+    wanted = acls_in(entry.xdata)
     for outcome in outcomes:
-        if outcome.value is not None and _lists(outcome.value.xdata) != wanted:
-            await _follow([outcome.child], members.own_call(), gfid, wanted)
+        if outcome.value is not None and acls_in(outcome.value.xdata) != wanted:
+            await _follow([outcome.child], members.own_call(), entry.iatt.gfid, wanted)
 
 
-async def enter(members: Members, child: Translator, gfid: Gfid) -> None:
-    """Copy an object's ACLs from `child` to the namespace."""
-    found = _lists((await child.lookup(members.own_call(dict.fromkeys(KEYS, 0)), Loc(gfid))).xdata)
-    await _follow([members.namespace], members.own_call(), gfid, {key: value for key, value in found.items() if value})
-
-
-def _lists(xdata: Mapping[str, object] | None) -> Lists:
+def acls_in(xdata: Mapping[str, object] | None) -> Lists:
     found = xdata or {}
     return {key: value if isinstance(value := found.get(key), bytes) else None for key in KEYS}

@@ -43,9 +43,11 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.replies import DIRECTORY
+from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.common.cluster import with_tag
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
 
+from .access import join_access
 from .attrs import ABSENT, merged
 from .intents import locked
 from .members import Members
@@ -264,6 +266,7 @@ async def read_backlog(members: Members, directory: Gfid, gfid: Gfid | None = No
     for entry in await entries_of(members.namespace, members.own_call(), directory):
         if gfid is not None and not entry.name.startswith(gfid.hex().encode()):
             continue
+        await checkpoint()
         with suppress(FileNotFoundError):
             call = members.own_call({members.keys.backlog_entry: 0})
             reply = await members.namespace.lookup(call, Loc(parent=directory, name=entry.name))
@@ -347,8 +350,8 @@ def free_name(name: bytes, child: str, taken: set[bytes]) -> bytes:
 async def put_directory(members: Members, refused: Outcome[Made], call: Call, loc: Loc, mode: int, umask: int) -> None:
     """Retry a mkdir that failed with EEXIST on a child, and update the outcome `refused`.
 
-    A directory that was created out of band becomes the volume's directory, with all its contents. Any other object is
-    renamed aside.
+    A directory that was created out of band becomes the volume's directory, with all its contents, and narrows its
+    permissions. Any other object is renamed aside.
     """
     child, gfid = refused.child, call.asked("gfid-req")
     assert isinstance(gfid, bytes)
@@ -375,6 +378,7 @@ async def _taken_over(members: Members, child: Translator, loc: Loc, gfid: Gfid)
     if kinds.get(loc.name) != DIRECTORY:
         return False
     await _with_gfid(members, child, loc, gfid)
+    await join_access(members, child, loc, gfid)
     return True
 
 
@@ -426,6 +430,7 @@ async def replay_backlog(members: Members) -> int:
         for gfid, names in _by_object(backlog).items():
             if gfid not in due:
                 continue
+            await checkpoint()
             try:
                 await _replay_object(members, directory, gfid, {name: backlog[name] for name in names})
             except OSError as error:
@@ -462,6 +467,7 @@ async def _replay_object(members: Members, directory: Gfid, gfid: Gfid, backlog:
             for child in members.children_up:
                 if entry is not None and entry.is_dir:
                     await _make_directory(members, child, entry, targets)
+                    entry = await _at(members, members.namespace, Loc(gfid))  # that may have narrowed it
                 if missed_op.at.name:
                     await _fix_old_name(members, child, missed_op, targets, latest_ns)
                 if entry is not None and (held := await _at(members, child, Loc(gfid))) is not None:

@@ -8,9 +8,8 @@ removed is resurrected.
 from __future__ import annotations
 
 import errno
-import os
 import stat
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from volgraph.graph import (
@@ -24,7 +23,6 @@ from volgraph.graph import (
     NewAttributes,
     Outcome,
     Translator,
-    children_first,
     fan_out,
 )
 from volgraph.graph._attrs import define, field
@@ -33,13 +31,15 @@ from volgraph.graph.helpers import entries_of
 from volgraph.graph.status import refusal
 
 from . import attrs, problems
+from .access import Access, is_foreign_group, is_incomplete, join_access, keeping_mtime, lookup_access
 from .attrs import ABSENT, CORRUPT_ENTRY, differing_type
 from .backlog import free_names, is_at, put_directory
 from .intents import locked
 from .locate import entry_at
 from .members import Members
+from .membership import read_flags
 from .mirrors import staleness
-from .ondisk import LOST_AND_FOUND
+from .ondisk import LOST_AND_FOUND, is_empty
 from .scheduler import LEAST_FREE
 from .transaction import change_names
 
@@ -48,20 +48,36 @@ async def compare(members: Members, loc: Loc, entry: Iatt) -> None:
     """Make sure that all children have this directory, with the mode and owner that it has in the namespace.
 
     This runs once per epoch, as a child can miss changes only while it is down. If the heal fails, the next lookup
-    retries.
+    retries. The mode and owner of the root are up to the administrator of each brick.
     """
     state, epoch = members.inodes[entry.gfid], members.epoch
     if state.compared == epoch:
         return
     up, asked = members.children_up, members.own_call(dict.fromkeys(attrs.KEYS, 0))
     outcomes = await fan_out(up, Translator.lookup, asked, Loc(entry.gfid))
-    missing, differing = _missing(entry, outcomes), _differing(entry, outcomes)
-    if (missing and loc.named) or differing:
-        await members.tasks.start(_heal(members, loc, entry, missing, differing))
+    missing, own = _missing(entry, outcomes), await lookup_access(members, members.namespace, entry.gfid)
+    unjoined = await _unjoined(members, own, outcomes)
+    if entry.gfid == ROOT_GFID:  # only an adoption joins the roots
+        outcomes = [each for each in outcomes if each.child not in unjoined]
+    elif unjoined or (missing and loc.named) or _differing(own.iatt, outcomes):
+        await members.tasks.start(_heal(members, loc, own.iatt, missing, unjoined, outcomes))
         outcomes = await fan_out(up, Translator.lookup, asked, Loc(entry.gfid))
-    await attrs.heal(members, entry.gfid, outcomes)
-    if all(outcome.ok for outcome in outcomes):
+        own = await lookup_access(members, members.namespace, entry.gfid)
+    await attrs.heal(members, own, outcomes)
+    if len(outcomes) == len(up) and all(outcome.ok for outcome in outcomes):
         state.compared = epoch
+
+
+async def _unjoined(members: Members, own: LookedUp, outcomes: Sequence[Outcome[LookedUp]]) -> list[Translator]:
+    """Return the children whose permissions for a directory await adoption, and so must not be overwritten."""
+    if is_incomplete(members, own):
+        members.require_up(*members.children)  # only one of them has the permissions
+        return [each.child for each in outcomes if each.errno not in ABSENT]
+    others = [each.child for each in outcomes if each.value is not None and Access.of(each.value) != Access.of(own)]
+    if others:
+        await read_flags(members)
+    unadopted = filter(members.is_unadopted, others)
+    return [child for child in unadopted if not await is_empty(child, members.own_call(), own.iatt.gfid)]
 
 
 async def explained(members: Members, child: Translator, directory: Gfid, error: OSError) -> OSError:
@@ -95,12 +111,7 @@ def _missing(entry: Iatt, outcomes: Sequence[Outcome[LookedUp]]) -> list[Transla
 
 
 def _differing(entry: Iatt, outcomes: Sequence[Outcome[LookedUp]]) -> dict[Translator, NewAttributes]:
-    """Return the children on which the directory has the wrong mode or owner, each with the right ones.
-
-    The root is exempt: its mode and owner are up to the administrator of each brick.
-    """
-    if entry.gfid == ROOT_GFID:
-        return {}
+    """Return the children on which the directory has the wrong mode or owner, each with the right ones."""
     held = {outcome.child: outcome.value.iatt for outcome in outcomes if outcome.value is not None}
     wanted = {child: _wanted(entry, child, iatt) for child, iatt in held.items()}
     return {child: new for child, new in wanted.items() if new != _mode_and_owner(held[child])}
@@ -113,22 +124,29 @@ def _mode_and_owner(iatt: Iatt) -> NewAttributes:
 def _wanted(entry: Iatt, child: Translator, held: Iatt) -> NewAttributes:
     """Return the mode and owner that a child's directory should have.
 
-    It keeps a group that this process is not in. The namespace cannot record that group (see `adopt`), and the process
+    It keeps a group that this process is not in. The namespace cannot record that group (see `access`), and the process
     could not give it back.
     """
-    is_local = not any(node.remote for node in children_first(child))
-    keeps_group = is_local and os.geteuid() != 0 and held.gid not in (os.getegid(), *os.getgroups())
+    keeps_group = is_foreign_group(child, held.gid)
     return NewAttributes(mode=stat.S_IMODE(entry.mode), uid=entry.uid, gid=held.gid if keeps_group else entry.gid)
 
 
 async def _heal(
-    members: Members, loc: Loc, entry: Iatt, missing: list[Translator], differing: Mapping[Translator, NewAttributes]
+    members: Members,
+    loc: Loc,
+    entry: Iatt,
+    missing: Sequence[Translator],
+    unjoined: Sequence[Translator],
+    outcomes: Sequence[Outcome[LookedUp]],
 ) -> None:
-    for child, wanted in differing.items():
-        with suppress(OSError):
-            await child.setattr(members.own_call(), Loc(entry.gfid), wanted)
+    for child in unjoined:
+        await join_access(members, child, loc, entry.gfid)
     if missing and loc.named:
         await change_names(members, (loc,), lambda: heal_missing(members, loc, entry))
+    joined = (await members.namespace.lookup(members.own_call(), Loc(entry.gfid))).iatt
+    for child, wanted in _differing(joined, outcomes).items():
+        with suppress(OSError):
+            await child.setattr(members.own_call(), Loc(entry.gfid), wanted)
 
 
 async def heal_missing(members: Members, loc: Loc, entry: Iatt) -> None:
@@ -142,10 +160,16 @@ async def heal_missing(members: Members, loc: Loc, entry: Iatt) -> None:
     outcomes = await members.ask_children(Translator.lookup, members.own_call(), Loc(entry.gfid))
     missing = _missing(entry, outcomes)
     call = members.own_call({"gfid-req": entry.gfid})
-    for outcome in await fan_out(missing, Translator.mkdir, call, here, stat.S_IMODE(entry.mode), 0):
+    async with keeping_mtime(members, missing if members.adoption_unfinished else (), loc.parent):
+        made = await fan_out(missing, Translator.mkdir, call, here, stat.S_IMODE(entry.mode), 0)
+    for outcome in made:
         if outcome.errno == errno.EEXIST:
             await put_directory(members, outcome, call, here, stat.S_IMODE(entry.mode), 0)
-    await fan_out(missing, Translator.setattr, members.own_call(), Loc(entry.gfid), _mode_and_owner(entry))
+            entry = (await members.namespace.lookup(members.own_call(), Loc(entry.gfid))).iatt
+    wanted = NewAttributes(mode=stat.S_IMODE(entry.mode), uid=entry.uid, gid=entry.gid, mtime_ns=entry.mtime_ns)
+    await fan_out(
+        [each.child for each in made if each.ok], Translator.setattr, members.own_call(), Loc(entry.gfid), wanted
+    )
 
 
 # --- misplaced directories --------------------------------------------------------------------------------------------

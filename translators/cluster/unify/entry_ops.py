@@ -70,7 +70,8 @@ from .locate import (
     opened_under,
 )
 from .members import Members, failed_as_offline
-from .membership import is_empty, read_draining
+from .membership import read_draining
+from .ondisk import is_empty
 from .scheduler import Scheduler
 from .transaction import change_names, finish, undo_move
 from .under_afr import forget_blame, pre_image_request, require_lost, with_pre_images

@@ -34,6 +34,7 @@ from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.diagnosis import causes
+from volgraph.graph.walk import WalkCounter
 
 from . import problems
 from .leases import Lease, Leases
@@ -107,6 +108,9 @@ class LocalEntryLocks:
 # --- member state -----------------------------------------------------------------------------------------------------
 
 P = ParamSpec("P")
+
+SHORT_ID = 12
+"""The length of an abbreviated disk id. On ext4, all xattrs of a root share 4 KiB."""
 
 OWN_PID = -6
 """The pid of a unify's internal calls. A negative pid tells bricks that the call is not from an application."""
@@ -198,6 +202,11 @@ class Members:
         """Called with the data child and the new name before a file is renamed or linked."""
         self.may_have_duplicates = False
         """A heal found different versions of a file on two children, and no later heal has found the volume clean."""
+        self.adoption_unfinished = False
+        """An adoption has begun or a disk with files has joined, and no heal has since found all files adopted."""
+        self.unadopted: frozenset[str] = frozenset()
+        """The disks that have joined with files, by the first `SHORT_ID` digits of their ids."""
+        self.walks = WalkCounter()
         self.quarantined: dict[str, Quarantine] = {}
         """The reason for each quarantine, by child name. A quarantined child is up but not used."""
         self.readers: dict[Translator, Translator] = {}
@@ -264,6 +273,9 @@ class Members:
     def disk_of(self, child: Translator) -> str:
         """Return the child's disk id, or "" if it has none."""
         return self.disks.get(child.name, "")
+
+    def is_unadopted(self, child: Translator) -> bool:
+        return self.disk_of(child)[:SHORT_ID] in self.unadopted
 
     def child_with(self, disk: str) -> Translator | None:
         """Return the child that has, or should have, the disk with this id."""

@@ -29,9 +29,6 @@ import attrs
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
-    Call,
-    Fd,
-    Gfid,
     Loc,
     LookedUp,
     Outcome,
@@ -45,15 +42,19 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.replies import DIRECTORY
+from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.translators.common.cluster import synced
 from volgraph.translators.storage.changelog import AFR_PREFIX, ID_BYTES, ID_SUFFIX
 
 from . import problems
+from .access import adopt_root, blank_disks, share_root
+from .backlog import is_at
 from .generation import Generations, find_older, number_on_disk, start_generation_ahead, write_generation
 from .intents import membership_locked, recover_journal
-from .members import Members
+from .members import SHORT_ID, Members
 from .mirrors import mirrors_in
-from .ondisk import HIDDEN, InternalKeys
+from .ondisk import HIDDEN, RESERVED, InternalKeys, is_empty
 from .problems import Cause, Quarantine
 
 # --- lost namespace ---------------------------------------------------------------------------------------------------
@@ -81,17 +82,6 @@ async def refuse_lost_namespace(members: Members) -> None:
         if down:
             return
     members.namespace_trusted = True
-
-
-async def is_empty(node: Translator, call: Call, gfid: Gfid = ROOT_GFID) -> bool:
-    """Return whether a directory on this node is empty. In the root, `lost+found` is ignored."""
-    fd = Fd(gfid, is_dir=True)
-    await node.opendir(call, Loc(gfid), fd)
-    try:
-        names = {entry.name for entry in (await node.readdir(call, fd, 4096, 0)).entries}
-        return not (names - NO_FILES if gfid == ROOT_GFID else names)
-    finally:
-        node.release(fd)
 
 
 # --- replicas used as plain disks -------------------------------------------------------------------------------------
@@ -362,6 +352,7 @@ async def accept(members: Members, name: str) -> None:
             if roots.numbers[name]:
                 await _catch_up(members, name, roots.generations)
             id = await _give_id(members, name)
+            await _admit(members, [Disk(id, name)], is_new_pool=False)
             await _write(members, [*(disk for disk in known if disk.name != name), Disk(id, name)])
     members.epoch += 1
 
@@ -441,7 +432,32 @@ async def _on_namespace(members: Members) -> Xdata:
     members.may_have_lost = bool(found.get(members.keys.lost))
     members.has_too_few_copies = bool(found.get(members.keys.few))
     members.may_have_duplicates = bool(found.get(members.keys.duplicates))
+    adoption = bytes(found.get(members.keys.adoption) or b"").decode(errors="replace").split()
+    members.adoption_unfinished, members.unadopted = bool(adoption), frozenset(adoption[1:])
     return found
+
+
+async def read_flags(members: Members) -> None:
+    """Reload the flags that `status` reports, as another client may have changed them."""
+    await _on_namespace(members)
+
+
+async def note_adoption(members: Members, disks: Collection[str] = ()) -> None:
+    """Record durably that an adoption is unfinished. `disks` are the ids of the disks that have joined with files."""
+    members.adoption_unfinished = True
+    members.unadopted |= {id[:SHORT_ID] for id in disks if id}
+    value = " ".join(["1", *sorted(members.unadopted)]).encode()
+    await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.keys.adoption: value})
+    await synced(members.namespace)
+
+
+async def clear_adoption(members: Members, checked: Collection[str]) -> None:
+    """Clear the flag set by `note_adoption`, unless it has gained a disk that is not among the `checked` ones."""
+    async with membership_locked(members):
+        await read_flags(members)
+        if members.unadopted.issubset(checked):
+            await _note(members, members.keys.adoption, members.adoption_unfinished, False)
+            members.adoption_unfinished, members.unadopted = False, frozenset()
 
 
 async def note_lost(members: Members) -> None:
@@ -553,8 +569,36 @@ async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], IdComparis
                 disks.append(Disk(found[name] or await _give_id(members, name), name))
     if disks != known:
         with suppress(OSError):
+            await _admit(members, [disk for disk in disks if disk.id and disk.name in comparison.new], known is None)
             await _write(members, disks)
     return disks, comparison
+
+
+async def _admit(members: Members, disks: Sequence[Disk], is_new_pool: bool) -> None:
+    """Flag the new disks that need an adoption, and align the roots of the namespace and the empty ones.
+
+    This precedes the update of the disk list, so it is repeated after a crash.
+    """
+    children = {disk.id: members.by_name[disk.name] for disk in disks}
+    if filled := [id for id, child in children.items() if await _has_orphans(members, child)]:
+        await note_adoption(members, filled)
+    blank = await blank_disks(members, children.values())
+    if not is_new_pool:
+        await share_root(members, blank)
+    elif not filled and len(blank) < len(children) and await is_empty(members.namespace, members.own_call()):
+        with suppress(PermissionError):  # the root of the namespace belongs to another user
+            await adopt_root(members, blank)
+
+
+async def _has_orphans(members: Members, child: Translator) -> bool:
+    """Return whether the child's root has an entry that the namespace lacks."""
+    for entry in await entries_of(child, members.own_call(), ROOT_GFID, attributes=True):
+        await checkpoint()
+        if entry.name in NO_FILES | RESERVED:
+            continue
+        if entry.iatt is None or not await is_at(members, members.namespace, entry.iatt.gfid, Loc(entry.iatt.gfid)):
+            return True
+    return False
 
 
 async def _unmounted(

@@ -14,7 +14,7 @@ from contextlib import suppress
 from struct import Struct
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entries, Fd, Gfid, Loc, Translator
-from volgraph.graph.helpers import write_in_full
+from volgraph.graph.helpers import NO_FILES, write_in_full
 from volgraph.graph.status import refusal
 
 
@@ -26,6 +26,8 @@ class InternalKeys:
         """On a file's namespace entry: its disk, size and mtime (see `LocationRecord`)."""
         self.blames = f"trusted.volgraph.{unify}.blames."
         """On a file's namespace entry, as a prefix to an afr key: the file has pending counters under that key."""
+        self.incomplete = f"trusted.volgraph.{unify}.incomplete"
+        """On a namespace directory that is being adopted, until it has its owner, mode and ACLs."""
         self.backlog_entry = f"trusted.volgraph.{unify}.debt"
         """On a backlog entry (see `BacklogEntry`)."""
         self.disk_id = f"trusted.volgraph.disk.{unify}"
@@ -44,12 +46,22 @@ class InternalKeys:
         """Present while `Members.has_too_few_copies` is true."""
         self.duplicates = f"trusted.volgraph.disks-doubles.{unify}"
         """Present while `Members.may_have_duplicates` is true."""
-        self.of_namespace = (self.disk_list, self.lost, self.few, self.duplicates, self.generation_record)
+        self.adoption = f"trusted.volgraph.disks-adoption.{unify}"
+        """Present while an adoption is unfinished: the version, `1`, then `Members.unadopted`, separated by spaces."""
+        self.of_namespace = (
+            self.disk_list,
+            self.lost,
+            self.few,
+            self.duplicates,
+            self.adoption,
+            self.generation_record,
+        )
         """All keys on the root of the namespace."""
         self.all = frozenset(
             (
                 self.intent,
                 self.location,
+                self.incomplete,
                 self.backlog_entry,
                 self.disk_id,
                 self.generation,
@@ -77,6 +89,17 @@ LOST_AND_FOUND = Loc(parent=ROOT_GFID, name=b"lost+found")
 
 def is_hidden(loc: Loc) -> bool:
     return loc.name in HIDDEN and loc.parent == ROOT_GFID
+
+
+async def is_empty(node: Translator, call: Call, gfid: Gfid = ROOT_GFID) -> bool:
+    """Return whether a directory on this node is empty. In the root, `lost+found` is ignored."""
+    fd = Fd(gfid, is_dir=True)
+    await node.opendir(call, Loc(gfid), fd)
+    try:
+        names = {entry.name for entry in (await node.readdir(call, fd, 4096, 0)).entries}
+        return not (names - NO_FILES if gfid == ROOT_GFID else names)
+    finally:
+        node.release(fd)
 
 
 def refuse_reserved(call: Call, new: Loc) -> None:

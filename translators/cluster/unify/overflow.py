@@ -131,7 +131,6 @@ class Overflow:
             return [created]
         names, todo = list[Loc](), [ROOT_GFID]
         while todo and len(names) < count:
-            await anyio.lowlevel.checkpoint()  # bricks may reply synchronously
             directory = todo.pop()
             try:
                 entries = await entries_of(members.namespace, members.own_call(), directory, attributes=True)

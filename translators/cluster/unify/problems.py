@@ -5,6 +5,7 @@ A disk may hold the only copy of a file, whatever its id says. So no remedy eras
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import StrEnum
 
 from volgraph.graph._attrs import frozen
@@ -165,7 +166,14 @@ def undo_drain(name: str) -> Remedy:
 
 
 def lost_files(pool: str) -> Problem:
-    return Problem("lost-files", pool, f"files may be lost in {pool}", (run("to list them", "heal"),))
+    return Problem(Code.LOST_FILES, pool, f"files may be lost in {pool}", (run("to list them", "heal"),))
+
+
+def unfinished_adoption(pool: str, disks: Sequence[str]) -> Problem:
+    where = " and ".join(disks) or "its disks"
+    message = f"{pool} may not show all files on {where}: their adoption is unfinished"
+    remedies = Remedy.run("to list them", "heal", "--info"), Remedy.run("to add them to the pool", "adopt")
+    return Problem(Code.ADOPTION_UNFINISHED, pool, message, remedies)
 
 
 def duplicate_files(pool: str) -> Problem:

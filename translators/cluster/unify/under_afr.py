@@ -139,8 +139,8 @@ async def clear_foreign_blame(members: Members, disk: Translator) -> None:
     """Like `Replicating.clear_blame`, for mirrors whose keys are unknown. Arbiter markers and other flags stay."""
     call, todo = members.own_call(), [ROOT_GFID]
     while todo:
-        await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
         for iatt in filter(None, (entry.iatt for entry in await entries_of(disk, call, todo.pop(), attributes=True))):
+            await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
             if iatt.is_dir:
                 todo.append(iatt.gfid)
             elif undo := _negated_blame((await disk.getxattr(call, Loc(iatt.gfid), None)).values):

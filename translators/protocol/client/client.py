@@ -647,6 +647,9 @@ class Client(Translator, Remote, Outlined, Diagnosable, LockKeeper):
                 return [start] if is_port_right else [start, Remedy(f"if it is running, check remote-port in {SPEC}")]
             case Failure.HUNG:
                 return [Remedy("to find the process that hangs, with the server's own spec", serve, endpoint.host)]
+            case Failure.VOLUME_DOWN if not self._cluster_volume:
+                purpose = "to see why the served volume is down, with the server's own spec"
+                return [Remedy(purpose, ("volgraph", "status", "SPEC"), endpoint.host)]
             case Failure.NO_SUBVOLUME:
                 return [Remedy(f"correct remote-subvolume of {self.name} in {SPEC}")]
             case Failure.ACCESS_DENIED:

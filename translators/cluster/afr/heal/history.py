@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 
 import attrs
 
-from volgraph.graph import Call, Gfid
+from volgraph.graph import Call, Gfid, children_first
 from volgraph.graph._attrs import define, field
 
 from ..replica_set import ReplicaSet
@@ -43,6 +43,24 @@ async def _store(afr: ReplicaSet, history: History) -> None:
     for root in afr.replicas.online_roots():
         with suppress(OSError):  # a full or read-only disk misses the update
             await root.store(history=history)
+
+
+async def stored_leaves(afr: ReplicaSet) -> dict[str, int]:
+    """Return the recorded number of replicas behind each protocol client that is still below the mirror."""
+    clients, found = {node.name for node in children_first(afr) if node.remote}, dict[str, int]()
+    for root in afr.replicas.online_roots() if clients else ():
+        with suppress(OSError):
+            found |= (await root.load("leaves")).leaves
+    return {name: count for name, count in found.items() if name in clients}
+
+
+async def store_leaves(afr: ReplicaSet, counts: Mapping[str, int]) -> None:
+    """Update the recorded numbers on each online replica. A mirror of plain bricks never gets a record."""
+    leaves = {name: count for name, count in {**await stored_leaves(afr), **counts}.items() if count > 1}
+    for root in afr.replicas.online_roots():
+        with suppress(OSError):  # a full or read-only disk misses the update
+            if (await root.load("leaves")).leaves != leaves:
+                await root.store(leaves=leaves)
 
 
 # --- scrub cursor -----------------------------------------------------------------------------------------------------

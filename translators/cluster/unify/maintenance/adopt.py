@@ -11,18 +11,19 @@ import errno
 import stat
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from contextlib import closing, suppress
+from contextlib import AbstractAsyncContextManager, closing, suppress
 
-from volgraph.graph import NULL_GFID, Entry, Gfid, Iatt, Loc, NewAttributes, Translator
+from volgraph.graph import NULL_GFID, Entry, Gfid, Iatt, Loc, Translator, fan_out
 from volgraph.graph.healing import HealReport, HealRequest, Resolution
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
 
-from .. import attrs
-from ..attrs import ABSENT, SET_ID
-from ..backlog import LocationRecord, backlog_directory, free_name, is_at, location_of, mode_and_owner, read_backlog
+from ..access import copy_access, join_access, keeping_mtime
+from ..attrs import ABSENT, NOT_OURS
+from ..backlog import LocationRecord, backlog_directory, free_name, is_at, location_of, read_backlog
 from ..intents import locked
-from ..locate import Found, object_at
+from ..locate import Found, object_or_none
 from ..members import Members
 from ..mirrors import has_replica_conflict, mirrors_above, mirrors_in
 from ..transaction import read_settled
@@ -66,11 +67,18 @@ async def adopt_file(members: Members, child: Translator, loc: Loc) -> str:
         place, how = await _free_place(members, child, loc), ""
         if place != loc:
             how = await compare_with_known(members, child, loc, iatt)
-            await child.rename(members.own_call(), loc, place)
-        await enter(members, child, place, iatt)
+            async with keeping_mtime(members, (child,), loc.parent):
+                await child.rename(members.own_call(), loc, place)
+        async with _adding_entry(members, child, loc.parent):
+            await enter(members, child, place, iatt)
     if place == loc:
         return ""
     return f"as {place.name.decode(errors='replace')}{how and f', {how}'}"
+
+
+def _adding_entry(members: Members, child: Translator, directory: Gfid) -> AbstractAsyncContextManager[None]:
+    """Keep a directory's mtime while the files that a disk has joined with are adopted. A later orphan is a change."""
+    return keeping_mtime(members, [members.namespace] if members.is_unadopted(child) else [], directory)
 
 
 async def child_of_original(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> Translator | None:
@@ -117,10 +125,10 @@ async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:
             known = (await members.namespace.lookup(call, loc)).iatt
         except FileNotFoundError:
             iatt = await with_gfid(members, child, loc)
-            making = members.own_call({"gfid-req": iatt.gfid})
-            await members.namespace.mkdir(making, loc, stat.S_IMODE(iatt.mode), 0)
-            await _record_owner(members, iatt)
-            await attrs.enter(members, child, iatt.gfid)
+            making = members.own_call({"gfid-req": iatt.gfid, members.keys.incomplete: b"1"})
+            async with _adding_entry(members, child, loc.parent):
+                await members.namespace.mkdir(making, loc, stat.S_IRWXU, 0)
+            await join_access(members, child, loc, iatt.gfid)
             return ""
         if known.is_dir:
             await _join_directories(members, child, loc, known)
@@ -133,15 +141,18 @@ async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:
 
 
 async def _join_directories(members: Members, child: Translator, loc: Loc, known: Iatt) -> None:
-    """If the child's directory at `loc` has another gfid than `known`, move its contents into the right one."""
+    """Join the child's directory at `loc` with `known`. If it has another gfid, its contents move to a new one."""
     call = members.own_call()
     old = (await child.lookup(members.own_call({"gfid-req": known.gfid}), loc)).iatt.gfid
+    await join_access(members, child, loc, known.gfid, old)
     if old == known.gfid:
         return
     aside = Loc(parent=loc.parent, name=free_name(loc.name, child.name, await _names(members, child, loc.parent)))
     await child.rename(call, loc, aside)
-    await child.mkdir(members.own_call({"gfid-req": known.gfid}), loc, stat.S_IMODE(known.mode), 0)
+    await child.mkdir(members.own_call({"gfid-req": known.gfid}), loc, stat.S_IRWXU, 0)
+    await copy_access(members, members.namespace, child, known.gfid)
     for name in await _names(members, child, old):
+        await checkpoint()
         await child.rename(call, Loc(parent=old, name=name), Loc(parent=known.gfid, name=name))
     await child.rmdir(call, aside)
 
@@ -152,11 +163,17 @@ async def with_gfid(members: Members, child: Translator, loc: Loc) -> Iatt:
 
 
 async def _free_place(members: Members, child: Translator, loc: Loc) -> Loc:
-    taken = await _names(members, members.namespace, loc.parent)
-    if loc.name not in taken:
-        return loc
-    taken |= await _names(members, child, loc.parent)
-    return Loc(parent=loc.parent, name=free_name(loc.name, child.name, taken))
+    """Return `loc` if the namespace has nothing there, and otherwise a variant that the child lacks as well."""
+    place, nodes, taken = loc, [members.namespace], set[bytes]()
+    while True:
+        outcomes = await fan_out(nodes, Translator.lookup, members.own_call(), place)
+        if all(each.errno in ABSENT for each in outcomes):
+            return place
+        for each in outcomes:
+            if each.error is not None and each.errno not in NOT_OURS:
+                raise each.error
+        taken.add(place.name)
+        place, nodes = Loc(parent=loc.parent, name=free_name(loc.name, child.name, taken)), [members.namespace, child]
 
 
 async def _names(members: Members, node: Translator, directory: Gfid) -> set[bytes]:
@@ -177,23 +194,8 @@ async def enter(members: Members, child: Translator, loc: Loc, iatt: Iatt) -> No
         target = (await child.readlink(call, Loc(iatt.gfid), TARGET_BYTES_MAX)).target
         await namespace.symlink(making, target, loc, 0)
     else:
-        await namespace.mknod(making, loc, iatt.mode, iatt.rdev, 0)
-    await _record_owner(members, iatt)
-    await attrs.enter(members, child, iatt.gfid)
-
-
-async def _record_owner(members: Members, iatt: Iatt) -> None:
-    """Give a new namespace entry the mode and owner of its object.
-
-    An unprivileged namespace cannot record another user, or a group that its user is not in. The entry then keeps its
-    own owner, and a file's entry gets no set-id bits, which would now grant that owner's rights.
-    """
-    call, loc = members.own_call(), Loc(iatt.gfid)
-    try:
-        await members.namespace.setattr(call, loc, mode_and_owner(iatt))
-    except PermissionError:
-        mode = stat.S_IMODE(iatt.mode) & ~(0 if iatt.is_dir else SET_ID)
-        await members.namespace.setattr(call, loc, NewAttributes(mode=mode))
+        await namespace.mknod(making, loc, stat.S_IFMT(iatt.mode) | 0o600, iatt.rdev, 0)  # private until it has its ACL
+    await copy_access(members, child, namespace, iatt.gfid)
 
 
 # --- files replaced out of band ---------------------------------------------------------------------------------------
@@ -220,7 +222,9 @@ async def adopt_replacement(members: Members, child: Translator, loc: Loc, gfid:
 
     async def follow() -> bool:
         async with locked(members, (loc,)):
-            old = await object_at(members, members.own_call(), loc)
+            old = await object_or_none(members, members.own_call(), loc)
+            if old is None:  # a client has removed it
+                return False
             is_lost = is_asked and old.is_lost and not members.left_out
             if old.gfid != gfid or not (is_lost or await is_replaced_out_of_band(members, child, loc, old)):
                 return False

@@ -31,6 +31,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import LocalDisk, MigrationProgress, MigrationReport, Unmoved, find
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, refusal
 
 from .. import dir_heal
@@ -72,6 +73,17 @@ from .migrate import (
     lock_child,
     sole_migration,
 )
+
+SCANNED_PER_REPORT = 64
+
+
+async def _step(moved: MigrationReport, report: MigrationProgress) -> None:
+    """Count one entry of a walk, and let other tasks run."""
+    moved.scanned += 1
+    if moved.scanned % SCANNED_PER_REPORT == 0:
+        report(moved)
+    await checkpoint()
+
 
 # --- rescuing a read-only disk ----------------------------------------------------------------------------------------
 # `volgraph drain` for a failing disk that Linux has made read-only, and that is therefore offline in the unify.
@@ -140,6 +152,7 @@ class Rescue:
         self.moved.total = self.moved.files + sum(map(len, files))
         self.moved.total_bytes = self.moved.bytes + sum(names[0].size for names in files)
         for names in files:
+            await checkpoint()
             try:
                 self.placed(await self._move(names))
                 self.moved.files += len(names)
@@ -157,6 +170,7 @@ class Rescue:
         """
         members, files = self.members, dict[Gfid, list[File]]()
         for loc, path, iatt in await self._names_on(members.namespace):
+            await _step(self.moved, self.report)
             found = None if iatt is None else await self._found(iatt.gfid, path)
             if found is not None and found.is_dir:
                 with suppress(OSError):
@@ -192,6 +206,7 @@ class Rescue:
                 missed_op.gfid for missed_op in (await read_backlog(members, await backlog_directory(members))).values()
             }
         for _, path, iatt in await self._names_on(self._disk):
+            await _step(self.moved, self.report)
             if path in reported or (iatt is not None and (iatt.is_dir or iatt.gfid in self._left)):
                 continue
             if iatt is None or iatt.gfid not in in_backlog:
@@ -582,6 +597,7 @@ class Migrator:
     async def _is_as_listed(self) -> bool:
         """Return whether every directory of the child is unmodified since the last walk listed it."""
         for gfid, changed in self._listed.items():
+            await checkpoint()
             if await self._last_change(gfid) != changed:
                 return False
         return True
@@ -663,6 +679,7 @@ class Migrator:
                 continue  # a client has removed it
             for entry in entries:
                 loc, path = Loc(parent=directory, name=entry.name), above.rstrip(b"/") + b"/" + entry.name
+                await _step(self.moved, self.report)
                 if loc == STAGING:
                     continue
                 known = await self._in_namespace(loc)

@@ -17,19 +17,22 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from time import localtime, strftime
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Fd, Gfid, Iatt, Loc, State, Translator
+from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, Entry, Fd, Gfid, Iatt, Loc, State, Translator, fan_out
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Finding
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.replies import DIRECTORY
+from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, remedies_of
+from volgraph.graph.walk import Step
 from volgraph.graph.xdata import NAMELESS_KEY
 from volgraph.translators.common.cluster import Remembered, is_conflict_copy
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
 from volgraph.translators.common.nameless import Nameless, list_nameless, remove_nameless
 
 from .. import dir_heal
+from ..access import adopt_root, blank_disks, copy_access, join_access
 from ..attrs import ABSENT
 from ..backlog import (
     LocationRecord,
@@ -42,20 +45,22 @@ from ..backlog import (
     write_location,
 )
 from ..dir_heal import NOT_OURS, UNREADABLE, MisplacedDirectories, lost_and_found_objects, unreadable_errno
-from ..intents import locked
+from ..intents import locked, membership_locked
 from ..locate import find
 from ..members import Members
 from ..membership import (
+    clear_adoption,
     clear_lost,
-    is_empty,
+    note_adoption,
     note_duplicates,
     note_lost,
     note_too_few_copies,
+    read_flags,
     set_draining,
     verify_members,
 )
 from ..mirrors import mirrors_above, mirrors_in, staleness
-from ..ondisk import STAGING, is_hidden
+from ..ondisk import STAGING, is_empty, is_hidden
 from ..transaction import read_settled
 from ..under_afr import remembered
 from .adopt import (
@@ -79,6 +84,10 @@ Spares = Callable[[Gfid, Loc], Awaitable[Mapping[str, Iatt]]]
 """Returns the replicas that a mirror above has of a lost file, keyed by the xattrs that would blame them."""
 
 NOT_MOVED = "the disk still has it under its old name; if the disk is full, free some space on it"
+
+
+class _Stopped(Exception):
+    """The caller of a check was cancelled."""
 
 
 @define
@@ -117,8 +126,28 @@ class ConsistencyCheck:
     _misplaced: MisplacedDirectories = field(init=False)
     _decided: set[Gfid] = field(factory=set)
     """Hard-linked duplicates that were resolved in favor of `keep`. The decision applies to all their names."""
+    _resumes: bool = False
+    """An adoption was unfinished when the check began."""
+    _unadopted: frozenset[str] = frozenset()
+    """`Members.unadopted` when the walk began."""
+    _is_stopped: bool = False
+    _count: Step = field(init=False)
 
     async def run(self) -> list[Finding]:
+        """Run the check in a task of the graph. If the caller is cancelled, it stops after the current entry."""
+        with self.members.walks.walking() as self._count:
+            try:
+                return await self.members.tasks.start(self._run())
+            finally:
+                self._is_stopped = True
+
+    async def _step(self, counts: bool = False) -> None:
+        """Let other tasks run between two entries. Clients may then have changed anything that was listed."""
+        if self._is_stopped:
+            raise _Stopped
+        await (self._count() if counts else checkpoint())
+
+    async def _run(self) -> list[Finding]:
         members = self.members
         is_new = False
         if self.discard:
@@ -127,8 +156,11 @@ class ConsistencyCheck:
         if self.adopt:
             is_new = await self._verify_for_adoption()
         await verify_members(members)
-        if is_new:
-            await self._report_empty()
+        await read_flags(members)
+        self._resumes = members.adoption_unfinished
+        if self.adopt:
+            await self._begin_adoption(is_new)
+        self._unadopted = members.unadopted
         if self.change:
             await replay_backlog(members)
             with suppress(OSError):  # a migration is running
@@ -146,10 +178,11 @@ class ConsistencyCheck:
         await self._adopt_extra_links()
         await self._update_status_flags()
         for gfid, (loc, location, data_child) in self._older.items() if self.change else ():
+            await checkpoint()
             with suppress(OSError):
                 await self._update_location(gfid, loc, location, data_child)
         if self.change and self.below == b"/":
-            await free_nameless(members)
+            await free_nameless(members, self._step)
         return self.found
 
     async def _walk(self, visit: Callable[[Gfid, bytes], Awaitable[list[tuple[Gfid, bytes]]]]) -> None:
@@ -159,6 +192,7 @@ class ConsistencyCheck:
         self._misplaced = MisplacedDirectories(self.members)
         todo = [(ROOT_GFID, b"/")]
         while todo:
+            await self._step()
             todo += await visit(*todo.pop())
 
     async def _compare_all(self) -> None:
@@ -202,6 +236,26 @@ class ConsistencyCheck:
         if self.change and ("double" in kinds or (is_complete and "failed" not in kinds)):
             with suppress(OSError):
                 await note_duplicates(members, "double" in kinds)
+        only_this_run = self.adopt and all_here and not (self._resumes or self._unadopted)
+        covers_adoption = only_this_run or (is_complete and not members.left_out and (self.adopt or self._resumes))
+        if covers_adoption and kinds.isdisjoint(("stray", "failed")):
+            with suppress(OSError):
+                await clear_adoption(members, self._unadopted)
+
+    async def _begin_adoption(self, is_new: bool) -> None:
+        """Flag the adoption as unfinished, and restrict the root before the first name appears in it."""
+        members = self.members
+        async with membership_locked(members):
+            await read_flags(members)
+            filled = [each for each in members.children if is_new and not await is_empty(each, members.own_call())]
+            await note_adoption(members, [members.disk_of(child) for child in filled])
+        if is_new:
+            await adopt_root(members, await blank_disks(members, members.children))
+        else:
+            for child in filter(members.is_unadopted, members.children):
+                await join_access(members, child, ROOT_LOC, ROOT_GFID)
+        if filled and (empty := [child for child in members.children if child not in filled]):
+            self._report("empty", b"/", empty)  # only the operator can tell whether a disk without an id is mounted
 
     async def _verify_for_adoption(self) -> bool:
         """Verify the members for adoption, and return whether the namespace is empty.
@@ -223,12 +277,6 @@ class ConsistencyCheck:
             raise
         members.change.resolve(None)
         return is_new
-
-    async def _report_empty(self) -> None:
-        """Report empty children. For a disk without an id, only the operator can tell whether it is mounted."""
-        empty = [child for child in self.members.children if await is_empty(child, self.members.own_call())]
-        if 0 < len(empty) < len(self.members.children):
-            self._report("empty", b"/", empty)
 
     def _report(
         self,
@@ -281,10 +329,13 @@ class ConsistencyCheck:
                 for child in there:
                     there[child] = await self._entries(child, directory)
         except OSError as error:
-            self._report("failed", path, note=str(error))
+            (entry,) = await fan_out((members.namespace,), Translator.lookup, members.own_call(), Loc(directory))
+            if entry.errno not in ABSENT:  # otherwise a client has removed it
+                self._report("failed", path, note=str(error))
             return []
         inside = []
         for name, (iatt, location) in names.items():
+            await self._step(counts=True)
             loc, at = Loc(parent=directory, name=name), _inside(path, name)
             data_children = [
                 child for child, entries in there.items() if name in entries and _gfid(entries[name]) == iatt.gfid
@@ -293,8 +344,12 @@ class ConsistencyCheck:
                 lacking = [child for child in members.children_up if child not in data_children]
                 self._misplaced.wanted += [(child, iatt.gfid, loc, at) for child in lacking]
                 if self.change:
-                    with suppress(OSError):
+                    try:
                         await dir_heal.compare(members, loc, iatt)
+                    except OSError as error:
+                        if members.adoption_unfinished and error.errno not in ABSENT:  # its permissions may be too wide
+                            self._report("failed", at, note=str(error))
+                            continue
                 inside.append((iatt.gfid, at))
                 continue
             with suppress(OSError):
@@ -311,6 +366,7 @@ class ConsistencyCheck:
         entries = await entries_of(child, self.members.own_call(), directory, True)
         for entry in entries if self.change and child.below else ():
             if entry.iatt is None and entry.kind != DIRECTORY:
+                await self._step()
                 with suppress(OSError):
                     entry.iatt = (await child.lookup(Call(), Loc(parent=directory, name=entry.name))).iatt
                     entry.gfid = entry.iatt.gfid
@@ -320,6 +376,7 @@ class ConsistencyCheck:
         """Return the attributes and location record of each namespace entry in a directory, by name."""
         members, found = self.members, dict[bytes, tuple[Iatt, LocationRecord | None]]()
         for entry in await entries_of(members.namespace, members.own_call(), directory):
+            await self._step()
             loc = Loc(parent=directory, name=entry.name)
             if is_hidden(loc):
                 continue
@@ -353,6 +410,12 @@ class ConsistencyCheck:
             await self._resolve_duplicates(loc, path, iatt.gfid, kept, data_children, bool(decided))
         elif data_children:
             held = (await data_children[0].lookup(members.own_call(), loc)).iatt
+            if held.gfid != iatt.gfid:
+                return  # a client has replaced it
+            if self.change and self._resumes and mode_and_owner(held) != mode_and_owner(iatt):
+                await self._finish_entry(iatt, data_children[0])
+            if location is not None and location.mtime_ns != held.mtime_ns:  # a client may have set the mtime
+                location = await location_of(members, iatt.gfid)
             await self._note_not_empty(data_children[0])
             if self.has_too_few is not None and held.is_file and self._is_wanted(path):
                 self._too_few += self.has_too_few(data_children[0], loc.name)
@@ -366,6 +429,11 @@ class ConsistencyCheck:
                 await self._update_location(iatt.gfid, loc, location, data_children[0])
         elif not members.children_offline:
             self._missing.setdefault(iatt.gfid, []).append((loc, path, location))
+
+    async def _finish_entry(self, entry: Iatt, data_child: Translator) -> None:
+        """Give a file's namespace entry its permissions, if an adoption was killed right after creating it."""
+        if entry.is_symlink or not entry.mode & 0o077:
+            await copy_access(self.members, data_child, self.members.namespace, entry.gfid)
 
     def _is_rolled_back(
         self, loc: Loc, path: bytes, location: LocationRecord | None, data_child: Translator, held: Iatt
@@ -462,6 +530,9 @@ class ConsistencyCheck:
             loc, at = Loc(parent=directory, name=name), _inside(path, name)
             if loc == STAGING or (known is None and is_lost_and_found(loc)):
                 continue
+            await self._step(counts=True)
+            if gfid and not self.members.is_unadopted(child) and not await self._is_orphan(child, loc):
+                continue
             if entry.iatt is None and (code := await unreadable_errno(self.members, child, loc)):
                 is_mount_point = known is None and code == errno.EXDEV
                 self._has_corruption |= code in DAMAGED and self._is_wanted(at)
@@ -476,16 +547,29 @@ class ConsistencyCheck:
                     self._misplaced.found[child, gfid] = loc
                 else:
                     self._elsewhere.setdefault(gfid, []).append((child, loc, at))
-            elif self._is_wanted(at) and (self.adopt or (self.change and is_conflict_copy(name))):
+            elif self._is_wanted(at) and (self.adopt or self._adopts_unasked(child, name)):
                 adopt = adopt_directory if entry.kind == DIRECTORY else adopt_file
                 try:
                     self._report("adopted", at, (child,), await adopt(self.members, child, loc))
                     adopted = True
                 except OSError as error:
-                    self._report("failed", at, (child,), str(error))
-            else:
+                    if error.errno not in ABSENT or await self._is_orphan(child, loc):
+                        self._report("failed", at, (child,), str(error))
+            elif await self._is_orphan(child, loc):
                 self._report("stray", at, (child,), "another object has this name" if known is not None else "")
         return adopted
+
+    def _adopts_unasked(self, child: Translator, name: bytes) -> bool:
+        return self.change and is_conflict_copy(name) and not self.members.is_unadopted(child)
+
+    async def _is_orphan(self, child: Translator, loc: Loc) -> bool:
+        """Return False for an entry that only looked like an orphan because a client was changing it."""
+        members = self.members
+        async with locked(members, (loc,)):
+            (there,) = await fan_out((child,), Translator.lookup, members.own_call(), loc)
+            if there.value is None:
+                return there.errno not in ABSENT
+            return not await is_at(members, members.namespace, there.value.iatt.gfid, loc)
 
     async def _adopt_if_replaced(self, child: Translator, loc: Loc, path: bytes, gfid: Gfid) -> bool:
         """Adopt the child's object at `loc` in place of the file `gfid`, if that is lost or replaced out of band."""
@@ -494,7 +578,10 @@ class ConsistencyCheck:
             if is_new := await adopt_replacement(members, child, loc, gfid, self.adopt and self._is_wanted(path)):
                 self._report("adopted", path, (child,), "replaces the file that had this name")
             return is_new
-        old = await read_settled(members, lambda: find(members, members.own_call(), loc))
+        try:
+            old = await read_settled(members, lambda: find(members, members.own_call(), loc))
+        except FileNotFoundError:  # a client has removed it
+            return False
         if is_new := await is_replaced_out_of_band(members, child, loc, old):
             self._report("stray", path, (child,), "replaced out of band; the next heal adopts it")
             self._replaced.add(gfid)
@@ -516,6 +603,7 @@ class ConsistencyCheck:
     async def _fix_missing_files(self) -> None:
         """Rename files that a child has under an old name. Report or discard files that no child has."""
         for gfid, (loc, path, location) in ((gfid, each) for gfid, names in self._missing.items() for each in names):
+            await self._step()
             with suppress(OSError):  # a client has removed it meanwhile
                 for child, old, _ in self._elsewhere.get(gfid, ()) if self.change else ():
                     await self._move(child, gfid, old, loc, path, location)
@@ -569,8 +657,9 @@ class ConsistencyCheck:
             if gfid in self._missing and not self.change:
                 continue  # a real heal would rename the file to its right name
             for child, loc, path in places:
+                await self._step()
                 try:
-                    if await is_at(members, members.namespace, gfid, loc) or not await is_at(members, child, gfid, loc):
+                    if not await is_at(members, child, gfid, loc) or not await self._is_orphan(child, loc):
                         continue
                     data_child = await child_of_original(members, child, gfid, loc)
                     if (
@@ -639,7 +728,7 @@ class ConsistencyCheck:
                     await write_location(members, gfid, child, held)
 
 
-async def free_nameless(members: Members) -> None:
+async def free_nameless(members: Members, step: Step = checkpoint) -> None:
     """Free the space of files that were removed from a disk out of band, as by a script that moves them to another.
 
     Such a file stays if the volume still lists it and has no complete version elsewhere, since `adopt` can then
@@ -651,6 +740,7 @@ async def free_nameless(members: Members) -> None:
         with suppress(OSError):  # the child keeps no handles, or cannot list them
             files = await list_nameless(child, call)
         for file in files:
+            await step()
             with suppress(OSError):  # the next heal retries
                 if await _is_superseded(members, child, file):
                     await remove_nameless(child, call, file.gfid)

@@ -164,6 +164,7 @@ async def test_a_disk_of_a_volume_that_has_come_further_can_be_added(tmp_path: P
     (tmp_path / "far" / "b").rename(tmp_path / "c")
     for _ in range(2):
         async with volgraph.open(pool(tmp_path, *"abc")) as vol:
+            await vol.admin.check(adopt=True)
             assert (await vol.read_bytes("x.a"), (await vol.health()).verdict) == (b"a", "healthy")
 
 

@@ -1,0 +1,61 @@
+"""The status of a tree in which a whole subtree is unavailable."""
+
+import pytest
+
+from tests.support.cluster.served_tree import served_tree
+from tests.support.status import findings
+from volgraph import NodeStatus
+from volgraph.admin.health import judge
+from volgraph.graph.healing import HealProgress
+from volgraph.graph.status import Impact, Problem, SpecWords
+from volgraph.translators import Afr
+
+HEALING = {"progress": HealProgress(14, 100), "pending": 86}
+
+
+def mirror(name, *children, **fields):
+    bricks = [NodeStatus(each, "storage/posix", "up") for each in "ab"]
+    return NodeStatus(name, "cluster/afr", "up", is_mirror=True, children=tuple(children or bricks), **fields)
+
+
+@pytest.mark.parametrize(
+    ("state", "code", "impact"),
+    [("down", "offline", Impact.OFFLINE), ("up", "blank", Impact.QUARANTINED), ("up", "full", Impact.DEGRADED)],
+)
+def test_unusable_replica_outranks_a_running_heal(state, code, impact):
+    west = NodeStatus("west", "protocol/client", state, problems=(Problem(code, "west", "why", impact=impact),))
+    east = NodeStatus("east", "protocol/client", "up", behind=mirror("pair", **HEALING))
+    health = judge(mirror("top", east, west), SpecWords("t.vol"))
+    assert (health.verdict, findings(health)) == ("degraded", [(code, "west"), ("healing", "pair")])
+
+
+def test_healing_mirror_does_not_count_all_replicas_as_good():
+    health = judge(mirror("pair", **HEALING), SpecWords("m.vol"))
+    assert (health.verdict, health.replicas) == ("healing", (None, 2))
+
+
+@pytest.mark.anyio
+@pytest.mark.virtual_time
+async def test_new_client_counts_the_leaves_of_an_unreachable_subtree():
+    async with served_tree(2) as tree:
+        await tree.vol.heal()
+        assert (await tree.vol.health()).replicas == (4, 4)
+        tree.network.partition("other", "n1")
+        await tree.open(Afr("n", [tree.client("n0"), tree.client("n1")]), "other")
+        assert (await tree.vol.health()).as_json()["replicas"] == {"good": 2, "total": 4}
+
+
+@pytest.mark.anyio
+@pytest.mark.virtual_time
+async def test_mirror_that_lacks_a_copy_behind_a_server_is_not_healthy():
+    async with served_tree(2) as tree, tree.offline("n11"):
+        health = await tree.vol.health()
+        assert (health.verdict, health.replicas) == ("degraded", (3, 4))
+
+
+@pytest.mark.anyio
+@pytest.mark.virtual_time
+async def test_server_whose_volume_is_down_gets_a_status_hint():
+    async with served_tree(2) as tree, tree.offline("n10"), tree.offline("n11"):
+        first = (await tree.vol.health()).commands[0]
+        assert (first.line, first.host) == ("volgraph status SPEC", "n1")
