@@ -76,7 +76,7 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
 
     def progress(self) -> HealProgress | None:
         running = self.afr.crawler.heal_progress if self._started else None
-        if running is None:
+        if running is None or not running.total:  # the healer is only looking for work
             return None
         fills = bool(self.afr.replicas.resyncing)
         left = None if fills else running.seconds_left
