@@ -34,6 +34,7 @@ from volgraph.graph import (
     ReadyReply,
     Removed,
     Share,
+    State,
     Xattrs,
     children_first,
     fail,
@@ -457,15 +458,19 @@ class Trash(ChangeHook, Placed):
         call, target = change.call.with_xdata(None), change.target
         await self._require_permitted(change, old)
         by_copy = change.size is not None or (old.is_file and (change.from_mirror or self._is_degraded()))
-        if change.fop == "unlink" and not by_copy and not change.from_mirror:
+        reply: R | None = None
+
+        async def put(home: Gfid, place: Loc) -> Gfid:
+            nonlocal reply
+            if by_copy or change.fop != "unlink" or change.from_mirror:
+                return await (self._copy if by_copy else self._link)(old, home, place)
             assert isinstance(target, Loc)
-            source = Loc(old.gfid if target.gfid == NULL_GFID else target.gfid, target.parent, target.name)
-            batch, item, moved = await self._store(call, path, lambda _, place: self.child.rename(call, source, place))
-            reply, kept = cast("R", Removed(moved.pre_old_parent, moved.post_old_parent)), old.gfid
-        else:
-            put = partial(self._copy if by_copy else self._link, old)
-            needed = min(old.blocks * 512, self.max_copy_size) if by_copy else 0
-            batch, item, kept = await self._store(call, path, put, needed=needed, overwritten=change.fop != "unlink")
+            reply = cast("R | None", await self._link_or_move(call, Loc(old.gfid, target.parent, target.name), place))
+            return old.gfid
+
+        needed = min(old.blocks * 512, self.max_copy_size) if by_copy else 0
+        batch, item, kept = await self._store(call, path, put, needed=needed, overwritten=change.fop != "unlink")
+        if reply is None:
             try:
                 reply = await apply()
             except OSError as error:
@@ -531,6 +536,22 @@ class Trash(ChangeHook, Placed):
         except (OSError, _CannotKeep) as error:
             log.warning("%s: edits of %r on an offline replica will go to the trash: %s", self.name, item.name, error)
             return old.gfid
+
+    async def _link_or_move(self, call: Call, source: Loc, place: Loc) -> Removed | None:
+        """Give an object a name in the trash. Return the reply for its removal, or None if it still has the old name.
+
+        On a mirror, a link and an unlink cost half of a rename between directories. But another client of a server
+        could replace the file between the two, and a pool cannot link a file whose disk is offline.
+        """
+        if all(node.state is State.UP and not node.remote for node in children_first(self.child)):
+            try:
+                await self.child.link(ROOT, Loc(source.gfid), place)
+                return None
+            except OSError as error:
+                if is_outcome_unknown(error) or error.errno not in (*NO_HARD_LINK, *FULL):
+                    raise
+        moved = await self.child.rename(call, source, place)
+        return Removed(moved.pre_old_parent, moved.post_old_parent)
 
     async def _link(self, old: Iatt, home: Gfid, place: Loc) -> Gfid:
         try:

@@ -433,6 +433,31 @@ async def test_the_trash_gives_way_before_the_smaller_replica_misses_a_write():
         assert (await vol.pending()).clean
 
 
+@pytest.mark.parametrize("errors", [{"rename": errno.EIO}, {"link": errno.EOPNOTSUPP}, {"link": errno.ENOSPC}])
+async def test_removed_file_is_linked_or_else_moved_but_not_copied(errors):
+    async with opened(below := Refusing("below", [Memory("brick")])) as vol:
+        await vol.write_bytes("/f", b"x")
+        below.errors.update(errors, writev=errno.EIO)
+        await vol.unlink("/f")
+
+        assert (await tree(vol), await kept(vol)) == ({}, [("/f", b"x")])
+
+
+async def test_refused_unlink_leaves_no_link_in_the_trash():
+    class Immutable(Translator):
+        async def unlink(self, call, loc, xflags=0):
+            if loc.parent == ROOT_GFID:
+                raise fail(errno.EPERM)
+            return await self.child.unlink(call, loc, xflags)
+
+    async with opened(Immutable("below", [Memory("brick")])) as vol:
+        await vol.write_bytes("/f", b"x")
+        with pytest.raises(PermissionError):
+            await vol.unlink("/f")
+
+        assert ((await vol.stat("/f")).st_nlink, await kept(vol)) == (1, [])
+
+
 async def test_rm_works_if_the_trash_cannot_grow(caplog):
     async with opened(Refusing("full", [Memory("brick")], errors={"mkdir": errno.ENOSPC})) as vol:
         await vol.write_bytes("/f", b"x")
@@ -442,13 +467,13 @@ async def test_rm_works_if_the_trash_cannot_grow(caplog):
         assert "/f" in caplog.text
 
 
-@pytest.mark.parametrize("failing", ["rename", "mkdir"])
+@pytest.mark.parametrize("failing", ["link rename", "mkdir"])
 async def test_restore_reports_a_file_that_a_full_volume_could_not_keep(failing):
     full = Refusing("full", [Memory("brick")])
     async with opened(full) as vol:
         await vol.mkdir("/d")
         await vol.write_bytes("/d/f", b"x")
-        full.errors[failing] = errno.ENOSPC
+        full.errors.update(dict.fromkeys(failing.split(), errno.ENOSPC))
         await vol.unlink("/d/f")
         full.errors.clear()
         await vol.rmdir("/d")
