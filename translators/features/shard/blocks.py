@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, TypeVar
 
 from volgraph.graph import (
@@ -24,10 +23,12 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.features import LISTING_BYTES, MESSAGE_BYTES
 from volgraph.graph.fops import stamp_of
 from volgraph.graph.helpers import read_in_full, write_in_full
+from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
 
 R = TypeVar("R")
+T = TypeVar("T")
 
 DIRECTORY_NAME = b".shard"
 DIRECTORY = Gfid.from_text("be318638-e8a0-4c6d-977d-7a937aa84806")
@@ -35,8 +36,6 @@ REMOVED_NAME = b".remove_me"
 REMOVED = Gfid.from_text("77dd5a45-dbf5-4592-b31b-b440382302e9")
 """Both directories have the same gfids in every volume."""
 
-CONCURRENCY = 16
-"""Maximum number of blocks that one call reads, writes or removes concurrently."""
 NAMED_MAX = 1024
 """If more blocks than this may exist, `/.shard` is listed to find them instead of trying each name."""
 REMEMBERED_MAX = 1 << 17
@@ -64,33 +63,17 @@ class Blocks:
     def file_of(self, block: Gfid) -> Gfid | None:
         return self._files.get(block)
 
-    async def run_concurrently(self, work: Iterable[Coroutine[Any, Any, R]]) -> list[R]:
-        """Run the coroutines, at most `CONCURRENCY` concurrently, and return their results in order.
+    async def results(self, work: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
+        """Run `work` on the items concurrently, and return the results in their order."""
+        if len(items) == 1:
+            return [await work(items[0])]
+        results: dict[int, R] = {}
 
-        After an error no more are started. The first error is raised once those already started have finished.
-        """
-        results: list[R] = []
-        errors: list[OSError] = []
-        in_flight: deque[Awaitable[R]] = deque()
+        async def run(index: int) -> None:
+            results[index] = await started(work(items[index]), self.shard.tasks)  # it outlives a cancellation
 
-        async def take() -> None:
-            try:
-                results.append(await in_flight.popleft())
-            except OSError as error:
-                errors.append(error)
-
-        for each in work:
-            if errors:
-                each.close()
-                break
-            in_flight.append(started(each, self.shard.tasks))
-            if len(in_flight) == CONCURRENCY:
-                await take()
-        while in_flight:
-            await take()
-        if errors:
-            raise errors[0]
-        return results
+        await run_concurrently(run, range(len(items)))
+        return [results[index] for index in range(len(items))]
 
     # --- one block ---------------------------------------------------------------------------------------------------
 
@@ -205,10 +188,7 @@ class Blocks:
             part = data[start : start + MESSAGE_BYTES]
             return await write_in_full(self.shard.child, call, fd, part, offset + start, flags)
 
-        if len(data) <= MESSAGE_BYTES:
-            all_written = [await write(0)]
-        else:
-            all_written = await self.run_concurrently(map(write, range(0, len(data), MESSAGE_BYTES)))
+        all_written = await self.results(write, range(0, len(data) or 1, MESSAGE_BYTES))
         before = [written.pre.blocks for written in all_written if written.pre]
         after = [written.post.blocks for written in all_written if written.post]
         return max(after) - min(before) if before and after else 0
@@ -250,7 +230,7 @@ class Blocks:
                 if error.errno not in GONE:
                     raise
 
-        await self.run_concurrently(remove(number) for number in await self.existing(call, gfid, numbers))
+        await run_concurrently(remove, await self.existing(call, gfid, numbers))
 
     async def cut(self, call: Call, gfid: Gfid, block_size: int, size: int, before: int) -> None:
         """Remove the data beyond a file's new size from its blocks."""
@@ -269,7 +249,7 @@ class Blocks:
         async def sync(number: int) -> None:
             await self.use(call, gfid, number, lambda fd: self.shard.child.fsync(syncing, fd, datasync))
 
-        await self.run_concurrently(map(sync, numbers))
+        await run_concurrently(sync, numbers)
         fd = Fd(DIRECTORY, is_dir=True)
         try:
             await self.shard.child.opendir(syncing, Loc(DIRECTORY), fd)

@@ -58,6 +58,7 @@ from volgraph.graph import (
     Xdata,
     fail,
     option,
+    started,
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.features import MESSAGE_BYTES, Features, HintedLoc, lookup_path
@@ -593,7 +594,7 @@ class Shard(Translator, Placed):
             return await read_in_full(self.child, internal_call(call), fd, piece.length, piece.offset)
 
         wanted = list(pieces(block_size, offset, size))
-        parts = [await read(wanted[0])] if len(wanted) == 1 else await self._blocks.run_concurrently(map(read, wanted))
+        parts = await self._blocks.results(read, wanted)
         if len(parts) == 1 and len(parts[0]) == size:
             return parts[0]
         if filled and any(piece.number and not len(part) for piece, part in zip(wanted, parts, strict=True)):
@@ -728,8 +729,8 @@ class Shard(Translator, Placed):
         size here; otherwise they would hide an equal number of bytes appended later. But if they fill the block, they
         may be only the first part of a write, and are discarded.
         """
-        found: list[Any] = await self._blocks.run_concurrently((self._size(call, fd), self._iatt(call, fd)))
-        size, waited_for = found[0], min(found[1].size, block_size)
+        recorded, first = started(self._size(call, fd), self.tasks), started(self._iatt(call, fd), self.tasks)
+        size, waited_for = await recorded, min((await first).size, block_size)
         if waited_for == min(size.length, block_size):
             return size, waited_for
         clock = self.seams.clock
@@ -781,9 +782,7 @@ class Shard(Translator, Placed):
                 return await self._blocks.write(call, fd.gfid, piece.number, part, piece.offset, flags)
             return await self._blocks.write_block(call.with_xdata(None), fd, part, piece.offset, flags)
 
-        taken = (
-            [await write(wanted[0])] if len(wanted) == 1 else await self._blocks.run_concurrently(map(write, wanted))
-        )
+        taken = await self._blocks.results(write, wanted)
         file.changed_ns = self.seams.clock.time_ns() if wanted[0].number else 0
         file.unsynced.update(piece.number for piece in wanted if piece.number)
         return sum(taken)
@@ -929,7 +928,7 @@ class Shard(Translator, Placed):
                 done = await fop(attrs.evolve(call, xdata=None, attributes=True), fd, piece)
             return 0 if done is None else allocation_growth(done)
 
-        taken = sum(await self._blocks.run_concurrently(map(change, wanted)))
+        taken = sum(await self._blocks.results(change, list(wanted)))
         file.changed_ns = self.seams.clock.time_ns()
         return taken
 
