@@ -52,6 +52,8 @@ class Window:
         self.bytes_in_flight += size
         self._starting.append((work, size))
         self._group.start_soon(self._run_next)
+        if len(self._starting) >= CONCURRENCY:  # filling a wide window in one step would stall other tasks
+            await checkpoint()
 
     async def wait_for_space(self, size: int = 0) -> None:
         await self.wait_until(lambda: self.in_flight < self.limit and self.bytes_in_flight + size <= self.max_bytes)

@@ -20,9 +20,9 @@ from typing import Any, NamedTuple, TypeVar
 import attrs
 
 from volgraph.graph import ReplyFuture, Translator, fail
+from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Code, Remedy, refusal
 
-from .helpers import for_each
 from .target import PIECE_BYTES, RETRY_PAUSES, STAGING, Archived, KeyRefused, Metadata, Sink, Source, Target
 
 R = TypeVar("R")
@@ -384,7 +384,9 @@ class BucketTarget(Target):
             for each in page:
                 if each["size"]:
                     visit(each["path"], _etag(each))
-            await for_each((each for each in page if each["path"] and not each["size"]), visit_empty, self.concurrency)
+            await run_concurrently(
+                visit_empty, (each for each in page if each["path"] and not each["size"]), self.concurrency
+            )
         self._empty_objects = confirmed
 
     async def _head(self, key: str) -> Mapping[str, Any] | None:

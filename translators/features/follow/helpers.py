@@ -1,4 +1,4 @@
-"""Bounded concurrency, and the fop sequences that several modules of this package need.
+"""Pacing, locks, and the fop sequences that several modules of this package need.
 
 They address objects by gfid and name. Unlike a path, that never follows a symlink, which a target may have planted.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
-from functools import partial
 from typing import Generic, TypeVar
 
 import anyio
@@ -21,37 +20,6 @@ T = TypeVar("T")
 GONE = (errno.ENOENT, errno.ESTALE)
 PAGE_BYTES = 16 * 1024
 """The size of one readdirp. A local brick blocks all callers while it fills the page."""
-
-
-async def together(*works: Callable[[], Awaitable[object]]) -> None:
-    """Run functions concurrently. The first exception cancels the others, and is raised without a group around it."""
-    errors = list[Exception]()
-
-    async def run(work: Callable[[], Awaitable[object]]) -> None:
-        try:
-            await work()
-        except Exception as error:
-            errors.append(error)
-            tasks.cancel_scope.cancel()
-
-    async with anyio.create_task_group() as tasks:
-        for work in works:
-            tasks.start_soon(run, work)
-    if errors:
-        raise errors[0]
-
-
-async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[object]], concurrency: int = 1) -> None:
-    """Call `work` for each item, with at most `concurrency` calls in flight. Other tasks run between the items."""
-    rest = iter(items)
-
-    async def worker(first: T) -> None:
-        await work(first)
-        for item in rest:
-            await anyio.lowlevel.checkpoint()
-            await work(item)
-
-    await together(*[partial(worker, first) for _, first in zip(range(concurrency), rest, strict=False)])
 
 
 class paced(Generic[T]):

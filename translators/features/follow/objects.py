@@ -15,10 +15,11 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 
+from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.translators.common.encryption import Unsealer
 
 from .catalog import SMALL_BYTES, Row
-from .helpers import Locks, for_each, paced, run_steps
+from .helpers import Locks, paced, run_steps
 from .store import MARKER, OLD, OTHER, OTHER_KEY, UNINDEXED, Outdated, Store, bytes_of, old_key, own_key, sha256_in
 from .target import RESERVED, STAGING, Archived, KeyRefused, Metadata, Source
 
@@ -196,7 +197,7 @@ class Objects:
                 elif not catalog.is_used(key):
                     catalog.retain(key, size)
 
-        await for_each(garbage, check, self._target.concurrency)
+        await run_concurrently(check, garbage, self._target.concurrency)
         if unneeded:
             await self._store.verify()
         keys = [key for key, etag in unneeded.items() if may_delete(key) and self._is_idle(key, etag)]

@@ -23,17 +23,18 @@ import anyio
 from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Iatt, Loc, NewAttributes, State, Translator, fail, read_in_full
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.following import RestoreOutcome, RestoreProgress, RestoreReport, RestoreRequest
+from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, CONCURRENCY, Window, open_window, run_concurrently
 from volgraph.graph.sparse import write_sparse
 from volgraph.graph.status import SPEC, Remedy, refusal
 
 from .catalog import Entry, Row
-from .helpers import ancestors_of, for_each, look_up, making, name_of, paced, parent_of, reason_of
+from .helpers import ancestors_of, look_up, making, name_of, paced, parent_of, reason_of
 from .objects import NO_SPACE, Objects
-from .retrieval import CONCURRENCY, MISSING, NO_CHECKSUM, Retrieval
+from .retrieval import MISSING, NO_CHECKSUM, Retrieval
 from .scanner import RESTORING
 from .state import new_volume_id, volume_id
 from .store import META, TARGET_FULL, Outdated, Store, bytes_of
-from .target import PIECE_BYTES
+from .target import PIECE_BYTES, TRANSFER_BYTES
 from .unreadable import UNREADABLE, Exists, UnreadableFiles, find_readable, save_as_conflict_copy
 
 log = logging.getLogger("volgraph")
@@ -143,14 +144,24 @@ class Restore(Retrieval):
         except OSError as error:
             error.filename = os.fsdecode(self._destination(self._base))
             raise
-        await for_each(self._rows(), partial(self._attempt, self._make_directories))
-        await for_each(self._rows(), partial(self._attempt, partial(self._restore_name, True)), CONCURRENCY)
-        await for_each(self._rows(), partial(self._attempt, partial(self._restore_name, False)))
+        await self._pass(self._make_directories, 1)
+        await self._pass(partial(self._restore_name, True), CONCURRENCY)
+        await self._pass(partial(self._restore_name, False), 1)
         async for entry in paced(self._catalog.entries_reversed()):
             if entry.is_dir:
                 is_destination = self._request.to is not None and entry.path == self._base
                 row = None if is_destination else self._catalog.row(entry.path)
                 await self._attempt(partial(self._finish_directory, entry), (entry.path, row))
+
+    async def _pass(self, step: Callable[[bytes, Row], Awaitable[None]], limit: int) -> None:
+        await run_concurrently(
+            partial(self._attempt, step),
+            self._rows(),
+            limit,
+            size=lambda item: min(item[1].size, BYTES_IN_FLIGHT),
+            max_bytes=TRANSFER_BYTES,
+            cancel_on_error=True,
+        )
 
     async def _attempt(self, step: Callable[[bytes, Any], Awaitable[None]], item: tuple[bytes, Row | None]) -> None:
         """Run one step. Its failure is noted, and stops the restore only if all other steps would fail too."""
@@ -288,9 +299,14 @@ class Restore(Retrieval):
         """Write a file from the first sound object. Return `row`, or a new row if that is newer than the index."""
         volume, call, fd, errors = self._volume, self._call, Fd(gfid), list[OSError]()
         newer = [row.key] if self._may_be_newer(row) else []
+
+        def write(window: Window, data: bytes, offset: int) -> Awaitable[None]:
+            return window.start(partial(write_sparse, volume, call, fd, data, offset), len(data))
+
         for key in dict.fromkeys([*newer, *self._store.locations(row)]):
             try:
-                found = await self._read(row, key, partial(write_sparse, volume, call, fd), key in newer)
+                async with open_window(CONCURRENCY if row.size > PIECE_BYTES else 1) as window:
+                    found = await self._read(row, key, partial(write, window), key in newer)
             except OSError as error:
                 if self._is_fatal(error):
                     raise

@@ -24,11 +24,12 @@ from volgraph.graph.following import (
     RestoreRequest,
 )
 from volgraph.graph.placement import placement_of
+from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import SPEC, Remedy, with_remedies
 from volgraph.translators.common.encryption import Unsealer
 
 from .catalog import Row
-from .helpers import for_each, paced, reason_of
+from .helpers import paced, reason_of
 from .history import Version, is_within
 from .state import volume_id
 from .store import MARKER, META, OTHER, OTHER_KEY, Store, bytes_of, described_by, own_key
@@ -39,7 +40,6 @@ log = logging.getLogger("volgraph")
 Write: TypeAlias = Callable[[bytes, int], Awaitable[object]]
 """Receives a piece of a file and its offset."""
 
-CONCURRENCY = 16
 FAILURES_MAX = 100
 """After this many failed downloads in a row, the target is taken to be offline."""
 MISSED = (RestoreOutcome.EXISTS, RestoreOutcome.FAILED)
@@ -81,7 +81,7 @@ class Retrieval:
         await _load(store, both_copies=request.check)
         if request.as_of is None:
             state = store.history.latest
-            await for_each(store.unindexed(), self._adopt, CONCURRENCY)
+            await run_concurrently(self._adopt, store.unindexed())
         else:
             try:
                 state = await store.rewind(round(request.as_of * 10**6) * 1000)
@@ -215,9 +215,9 @@ class Check(Retrieval):
             self._note(RestoreOutcome.FAILED, key.encode(), f"{reason}; its other copy is intact")
         self._catalog.run("CREATE TABLE checked (key, sha256, PRIMARY KEY (key, sha256)) WITHOUT ROWID")
         present = (Version(path, 0, None, row) for path, row in self._catalog.rows(self._request.path))
-        await for_each(present, self._check, CONCURRENCY)
+        await run_concurrently(self._check, present, cancel_on_error=True)
         earlier = (each for each in self._store.history.versions() if each.until is not None)
-        await for_each(earlier, self._check, CONCURRENCY)
+        await run_concurrently(self._check, earlier, cancel_on_error=True)
         return self._report
 
     async def _check(self, version: Version) -> None:

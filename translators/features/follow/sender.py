@@ -9,12 +9,14 @@ from __future__ import annotations
 import errno
 import logging
 import math
+import operator
 import stat
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import islice, takewhile
 
 from volgraph.graph import Call, Gfid, ReplyFuture, State, Translator, children_first
+from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Code, refusal
 from volgraph.graph.status.probe import query
 from volgraph.graph.status.tree import NodeStatus, with_served
@@ -22,7 +24,7 @@ from volgraph.translators.common.encryption import Sealer
 
 from .catalog import Entry, Lane, Row, Todo
 from .changes import Changes
-from .helpers import Locks, ancestors_of, for_each, look_up, paced, reason_of, together
+from .helpers import Locks, ancestors_of, look_up, paced, reason_of
 from .objects import DELETE_BATCH, NO_SPACE, Objects
 from .reader import Skipped, Unstable, VersionReader
 from .scanner import Scanner
@@ -39,7 +41,7 @@ from .store import (
     text_of,
     upload_key,
 )
-from .target import KeyRefused
+from .target import PIECE_BYTES, TRANSFER_BYTES, KeyRefused
 
 log = logging.getLogger("volgraph")
 
@@ -228,7 +230,7 @@ class Sender:
                     await self._upload(Lane.SMALL, self._clock.monotonic() + CYCLE_SECONDS)
                 await self._checkpoint()
 
-        await together(upload, keep_up)
+        await run_concurrently(operator.call, (upload, keep_up), cancel_on_error=True)
         await self._remove()
         await self._checkpoint()
 
@@ -301,7 +303,9 @@ class Sender:
             self.prune_at = self._clock.monotonic() + PRUNE_SECONDS
             await self._store.prune()
             await self._commit()  # before anything needs space
-        await for_each(catalog.todos(Lane.REMOVED), self._follow_rename, self._target.concurrency)
+        await run_concurrently(
+            self._follow_rename, catalog.todos(Lane.REMOVED), self._target.concurrency, cancel_on_error=True
+        )
         async for todo in paced(catalog.todos(Lane.REMOVED)):
             if self._is_draining:
                 break
@@ -428,7 +432,15 @@ class Sender:
         todos = takewhile(
             lambda _: self._clock.monotonic() < until and not self._is_draining, self._catalog.todos(lane)
         )
-        await for_each(todos, self._send, self._target.concurrency if lane is Lane.SMALL else LARGE_CONCURRENCY)
+        limit = self._target.concurrency if lane is Lane.SMALL else LARGE_CONCURRENCY
+        await run_concurrently(
+            self._send,
+            todos,
+            limit,
+            size=lambda todo: min(todo.size, PIECE_BYTES),
+            max_bytes=TRANSFER_BYTES,
+            cancel_on_error=True,
+        )
 
     async def _send(self, listed: Todo) -> None:
         catalog, path, began = self._catalog, listed.path, self._clock.time_ns()

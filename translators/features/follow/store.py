@@ -21,12 +21,13 @@ import anyio
 import attrs
 
 from volgraph.graph import Seams
+from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import SPEC, Code, Remedy, refusal
 from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.translators.common.encryption import Key, Secret
 
 from .catalog import TIME_MAX, Catalog, Row
-from .helpers import for_each, paced, reason_of, run_steps
+from .helpers import paced, reason_of, run_steps
 from .history import UNKNOWN, Gap, History, Record, State, Stray, Version
 from .target import RESERVED, STAGING, Archived, Metadata, Target, source_of
 
@@ -503,7 +504,7 @@ class Store:
 
         for at, number in enumerate(numbers):
             if not fetched:
-                await for_each(numbers[at : at + PREFETCHED], fetch, PREFETCHED)
+                await run_concurrently(fetch, numbers[at : at + PREFETCHED], PREFETCHED)
             segment = fetched.pop(number)
             if number != expected:
                 self.damage[_segment_key(expected)] = "it is missing"

@@ -13,6 +13,8 @@ Source: TypeAlias = Callable[[], Awaitable[bytes]]
 Sink: TypeAlias = Callable[[bytes], Awaitable[object]]
 
 PIECE_BYTES = 1 << 20
+TRANSFER_BYTES = 32 << 20
+"""The limit on the bytes of all files in flight. It exceeds one file's, since each also waits for other requests."""
 RETRY_PAUSES = (1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 30.0, 30.0)
 """The seconds between the attempts of a throttled request, or of a download that has lost its connection."""
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import stat
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -38,14 +39,18 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, CONCURRENCY, open_window, run_concurrently
 from volgraph.graph.sparse import SparseReader, write_sparse
 from volgraph.graph.status.diagnosis import down_reason
+from volgraph.graph.xdata import BATCH_FSYNC_KEY
 
-from .helpers import GONE, ancestors_of, for_each, joined, list_directory, look_up, making, name_of, parent_of
+from .helpers import GONE, ancestors_of, joined, list_directory, look_up, making, name_of, parent_of
 from .target import PIECE_BYTES, RESERVED, RETRY_PAUSES, STAGING, KeyRefused, Metadata, Sink, Source, Target, source_of
 
 METADATA_KEY = "user.volgraph.follow"
 CONNECT_SECONDS = 15.0
+LISTINGS_MAX = 128
+"""The number of directories that are open at a time."""
 DIRECTORIES_MAX = 10_000
 """The number of directories that are cached, and that may wait for an fsync."""
 BAD_NAME = (errno.EISDIR, errno.ENOTDIR, errno.ENOTEMPTY, errno.ENAMETOOLONG, errno.EINVAL, errno.EILSEQ, errno.EPERM)
@@ -62,7 +67,7 @@ class _Directory:
 class VolumeTarget(Target):
     """Stores each object as a file. It is written in `STAGING`, synced and renamed, and never changed afterwards."""
 
-    concurrency = 128
+    concurrency = 512
 
     def __init__(self, top: Translator, owner: Translator) -> None:
         """`owner` is the node whose graph provides the seams, and outlives the target's."""
@@ -74,6 +79,8 @@ class VolumeTarget(Target):
         self._unsynced: set[Gfid] = set()
         self._writing = Counter[bytes]()
         """The directories that are about to get a file, and must not be removed for being empty."""
+        self._large_uploads = 0
+        """They share `BYTES_IN_FLIGHT`, because every other request queues behind their writes."""
 
     # --- the target's graph -------------------------------------------------------------------------------------------
 
@@ -129,7 +136,7 @@ class VolumeTarget(Target):
             return list_directory(self._top, self._call, each[1], partial(entry, *each))
 
         while todo:
-            await for_each([todo.pop() for _ in todo[-self.concurrency :]], scan, self.concurrency)
+            await run_concurrently(scan, [todo.pop() for _ in todo[-LISTINGS_MAX:]], LISTINGS_MAX)
 
     async def get(self, key: str, sink: Sink | None) -> Metadata:
         iatt = await self._file(key)
@@ -208,7 +215,7 @@ class VolumeTarget(Target):
         async def publish(staged: Loc) -> Iatt:
             return await self._named(key, partial(self._top.rename, self._call, staged))
 
-        return await self._write(source, metadata, publish)
+        return await self._write(source, size, metadata, publish)
 
     async def create(self, key: str, data: bytes) -> str:
         async def publish(staged: Loc) -> Iatt:
@@ -225,7 +232,7 @@ class VolumeTarget(Target):
             return made.iatt
 
         await self._sync_directories()
-        etag = await self._write(source_of(data), {}, publish)
+        etag = await self._write(source_of(data), len(data), {}, publish)
         await self._sync_directories()
         return etag
 
@@ -252,28 +259,40 @@ class VolumeTarget(Target):
         assert staging is not None
         return Loc(parent=staging, name=self._top.seams.new_gfid().hex().encode())
 
-    async def _write(self, source: Source, metadata: Metadata, publish: Callable[[Loc], Awaitable[Iatt]]) -> str:
+    async def _write(
+        self, source: Source, size: int, metadata: Metadata, publish: Callable[[Loc], Awaitable[Iatt]]
+    ) -> str:
         top, call = self._top, self._call
         piece = await source()
-        staged, fd, offset = await self._staging_place(), Fd(flags=os.O_WRONLY), 0
-        made = await top.create(making(top, call), staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, 0, fd)
-        staged.gfid = fd.gfid = made.iatt.gfid
+        staged = await self._staging_place()
+        staged.gfid = (await top.mknod(making(top, call), staged, stat.S_IFREG | 0o600, 0, 0)).iatt.gfid
+        fd, is_large = Fd(staged.gfid, os.O_WRONLY), size > PIECE_BYTES
+        self._large_uploads += is_large
         try:
-            ends_in_zero = False
-            while piece:
-                await write_sparse(top, call, fd, piece, offset)
-                offset, ends_in_zero, piece = offset + len(piece), piece[-1] == 0, await source()
-            if ends_in_zero:
-                await top.ftruncate(call, fd, offset)
+            if is_large:  # small ones stay anonymous, or they would use up the target's file descriptors
+                await top.open(call, Loc(fd.gfid), fd.flags, fd)
+            await self._fill(fd, piece, source, CONCURRENCY if is_large else 1)
             await self._describe(fd, metadata)
-            await top.fsync(call, fd)
+            await top.fsync(call.with_xdata({BATCH_FSYNC_KEY: 1}), fd)
             return _etag(await publish(staged))
         except Exception:  # after a cancellation the file stays, and a later round deletes it
             with suppress(OSError):
                 await top.unlink(call, staged)
             raise
         finally:
-            top.release(fd)
+            if is_large:
+                self._large_uploads -= 1
+                top.release(fd)
+
+    async def _fill(self, fd: Fd, piece: bytes, rest: Source, limit: int) -> None:
+        offset, ends_in_zero = 0, False
+        async with open_window(limit) as window:
+            while piece:
+                window.max_bytes = BYTES_IN_FLIGHT // max(self._large_uploads, 1)
+                await window.start(partial(write_sparse, self._top, self._call, fd, piece, offset), len(piece))
+                offset, ends_in_zero, piece = offset + len(piece), piece[-1] == 0, await rest()
+        if ends_in_zero:
+            await self._top.ftruncate(self._call, fd, offset)
 
     async def _describe(self, fd: Fd, metadata: Metadata) -> None:
         """Store the metadata, and set the mtime. It is part of the etag, so it must be equal on all replicas."""
@@ -321,23 +340,23 @@ class VolumeTarget(Target):
     async def _sync_directories(self) -> None:
         async def sync(gfid: Gfid) -> None:
             try:
-                await self._top.fsyncdir(self._call, Fd(gfid, is_dir=True))
+                await self._top.fsyncdir(self._call.with_xdata({BATCH_FSYNC_KEY: 1}), Fd(gfid, is_dir=True))
             except OSError as error:
                 if error.errno not in GONE:
                     raise
 
         directories, self._unsynced = self._unsynced, set()
-        await for_each(directories, sync, self.concurrency)
+        await run_concurrently(sync, directories, self.concurrency)
 
     async def delete(self, keys: Sequence[str]) -> None:
         paths = [key.encode() for key in keys]
-        await for_each(paths, partial(self._remove, self._top.unlink), self.concurrency)
+        await run_concurrently(partial(self._remove, self._top.unlink), paths, self.concurrency)
         emptied = {
             each for path in paths if not path.startswith(f"{RESERVED}/".encode()) for each in ancestors_of(path)
         }
         for depth in sorted({each.count(b"/") for each in emptied}, reverse=True):
             level = (each for each in emptied if each and each.count(b"/") == depth and not self._writing[each])
-            await for_each(level, partial(self._remove, self._top.rmdir), self.concurrency)
+            await run_concurrently(partial(self._remove, self._top.rmdir), level, self.concurrency)
 
     async def _remove(self, fop: Callable[[Call, Loc], Awaitable[object]], path: bytes) -> None:
         if (directory := await self._directory(parent_of(path))) is None:
