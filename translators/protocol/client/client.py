@@ -248,7 +248,7 @@ class Client(Translator, Remote, Outlined, Diagnosable, LockKeeper):
     _resuming_until: float = attrs.field(init=False, default=-math.inf)
     """While a session that was lost in a stall is being replaced: when callers stop waiting for that."""
     _accepts_contents: bool = attrs.field(init=False, default=False)
-    """Whether the server accepted `mknod` with inline contents at the last attach."""
+    """Whether the server accepted `mknod` with inline contents when it was last connected."""
 
     remote: ClassVar[bool] = True
     children_allowed: ClassVar[tuple[int, int | None]] = (0, 0)
@@ -462,6 +462,7 @@ class Client(Translator, Remote, Outlined, Diagnosable, LockKeeper):
             f"-PC_NAME:{self.name}-RECON_NO:-{self._attempts:05}",
             "client-version": "volgraph",
             handshake.LATER_CLIENT_KEY: "1",
+            handshake.UPDATES_KEY: "1",
             handshake.LEASE_KEY: str(math.ceil(self._lease)),
         }
         if self.ping_timeout and exporting_server(self) is not None:
@@ -515,6 +516,8 @@ class Client(Translator, Remote, Outlined, Diagnosable, LockKeeper):
             self._set_remote_state(State.UP if procedure == handshake.CHILD_UP else State.DOWN)
             if self._remote_state is State.DOWN:
                 self._fds.locks_lost()
+            elif reader.left:
+                self._update_limits(reader)
             self._notify_parents()
         elif procedure in (handshake.INODELK_CONTENTION, handshake.ENTRYLK_CONTENTION):
             gfid, domain, name = handshake.read_contention(procedure, reader)
@@ -524,6 +527,13 @@ class Client(Translator, Remote, Outlined, Diagnosable, LockKeeper):
             self._attached.ping()
         elif procedure in (handshake.OBJECTS_CHANGED, handshake.CACHE_INVALIDATION) and self._changes_wanted:
             self.rise(ObjectsChanged(self, handshake.read_changed(procedure, reader)))
+
+    def _update_limits(self, reader: Reader) -> None:
+        calls = self._tried  # the callback can arrive before the task that attaches has resumed
+        if calls is not None and calls.limits.known:
+            calls.limits = handshake.read_child_up(reader)
+            self._accepts_contents = calls.limits.contents
+            self.graph.node_changed()  # a server above this node updates its own clients
 
     @property
     def server(self) -> str:
@@ -735,7 +745,7 @@ class Client(Translator, Remote, Outlined, Diagnosable, LockKeeper):
             send()
 
     def features(self, inherited: Features) -> Features:
-        """`inline_contents` is that of the last attach, so that a mirror need not switch modes while we are offline."""
+        """`inline_contents` keeps its last value, so that a mirror need not switch modes while we are offline."""
         if self._ready is None:
             return Features(checked_lookup=True, inline_contents=self._accepts_contents)
         limits = self._ready.limits

@@ -226,12 +226,16 @@ def serve_resolve(serving: ResolveOwner, header: CallHeader, reader: Reader) -> 
 def require_free_path(serving: ResolveOwner, call: Call, loc: Loc) -> None:
     """Check the path of a checked create, and remove `CHECKED_CREATE_KEY` from the call (see `graph.features`).
 
-    Raise EOPNOTSUPP unless the path leads to the call's directory and the name is free.
+    Raise EOPNOTSUPP unless the path leads to the call's directory and the name is free. A volume that supports checked
+    creates itself, such as a mirror of servers, gets the call unchanged instead.
     """
-    call.xdata = xdata = dict(call.xdata or {})
-    path = xdata.pop(CHECKED_CREATE_KEY)
+    path = call.asked(CHECKED_CREATE_KEY)
     if not isinstance(path, bytes) or not is_path(path) or path.rpartition(b"/")[2] != loc.name:
         raise ProtocolError("a path that does not lead to the new name")
+    if not serving.supports_resolve and features_of(serving.volume).checked_create:
+        return
+    call.xdata = xdata = dict(call.xdata or {})
+    del xdata[CHECKED_CREATE_KEY]
     if _resolve_now(serving, call.with_xdata(None), [PathQuery(loc.parent, path)])[0] is not NO_OBJECT:
         raise fail(errno.EOPNOTSUPP, CHECKED_CREATE_KEY)
 

@@ -456,6 +456,7 @@ class Server(Translator, Listening, Frontend):
             contended = any(each.serving is not None and each.serving.locks_waiting for each in self._sessions)
             for session in list(self._sessions):
                 session.extend_time_limits(late)
+                session.notify_state()  # features can change without an event
                 session.check_time_limits()
                 if contended:
                     session.check_old_lease(CHECK_SECONDS)

@@ -25,7 +25,7 @@ from volgraph.graph import (
     children_first,
     fail,
 )
-from volgraph.graph.features import features_of
+from volgraph.graph.features import Features, features_of
 from volgraph.graph.net.base import Connection
 from volgraph.graph.placement import outline_of
 from volgraph.graph.runtime.seams import Seams, monotonic_here
@@ -125,6 +125,8 @@ class Session:
         self._options: Mapping[str, bytes] = {}
         """The options with which the client attached."""
         self._may_skip_flush = False
+        self._advertised: tuple[bool, ...] = ()
+        """The `_varying` features as the client knows them."""
         self._asked_to_attach = False
 
     # --- receiving ----------------------------------------------------------------------------------------------------
@@ -300,31 +302,42 @@ class Session:
         )
         self._records.limit = self._server.record_size_max
         self._reported_state = _state_of(volume)
-        features = features_of(volume)
-        self._options, self._may_skip_flush = options, features.noop_flush
-        limits = handshake.Limits(
-            self._server.record_size_max,
-            FDS_MAX,
-            chain=True,
-            ways=True,
-            brief=True,
-            contents=features.inline_contents,
-            glances=self.serving.supports_resolve,
-            flush_only_unlocks=features.noop_flush,
-            refuses_others=features.checked_rename,
-            free_paths=self.serving.supports_resolve,
-            heals=heals_on_request(volume),
-            heals_all=True,
-            outline=outline_of(volume),
-        )
+        self._options = options
         answer = {
             "ERROR": "Success",
             "process-uuid": self._server.process_uuid,
             "clnt-lk-version": 0,
             **handshake.state_options(self._reported_state),
-            **limits.as_options(),
+            **self._advertise(self.serving).as_options(),
         }
         self._reply(xid, handshake.setvolume_reply(0, 0, answer))
+
+    def _advertise(self, serving: Dispatcher) -> handshake.Limits:
+        """Return the limits and extensions to send to the client now, and record what it will rely on."""
+        volume = behind(serving.volume)
+        features = features_of(volume)
+        self._may_skip_flush |= features.noop_flush
+        self._advertised = _varying(features)
+        return handshake.Limits(
+            self._records.limit,
+            FDS_MAX,
+            chain=True,
+            ways=True,
+            brief=True,
+            contents=features.inline_contents,
+            glances=serving.supports_resolve,
+            flush_only_unlocks=features.noop_flush,
+            refuses_others=features.checked_rename,
+            # A degraded mirror declines every checked create, so the server must be able to withdraw the offer.
+            free_paths=serving.supports_resolve or (features.checked_create and self._accepts_updates),
+            heals=heals_on_request(volume),
+            heals_all=True,
+            outline=outline_of(volume),
+        )
+
+    @property
+    def _accepts_updates(self) -> bool:
+        return handshake.UPDATES_KEY in self._options
 
     def _subscribe_client(self, serving: Dispatcher) -> None:
         """Subscribe the client to notifications of the changes that other clients make."""
@@ -352,13 +365,18 @@ class Session:
     # --- callbacks ---------------------------------------------------------------------------------------------------
 
     def notify_state(self) -> None:
-        """Notify the client if the volume has come up, gone down or failed to start."""
+        """Notify the client if the volume has come up, gone down or failed to start, or if its features changed."""
         if self.serving is None or self._server.reloading is not None:
             return
         volume = behind(self.serving.volume)
         now = _state_of(volume) if self._reported_state is State.UNKNOWN else volume.state
-        if now is not self._reported_state and now is not State.UNKNOWN:
-            self._reported_state = now
+        if now is State.UNKNOWN:
+            return
+        state_changed, self._reported_state = now is not self._reported_state, now
+        if now is State.UP and self._accepts_updates:
+            if state_changed or _varying(features_of(volume)) != self._advertised:
+                self._call_back(handshake.CHILD_UP, handshake.child_up(self._advertise(self.serving)))
+        elif state_changed:
             self._call_back(handshake.CHILD_UP if now is State.UP else handshake.CHILD_DOWN, b"")
 
     def send_contention(self, event: Contention) -> None:
@@ -481,6 +499,11 @@ class Session:
         self._server.session_ended(self)
         if self.serving is not None:
             self.serving.end()
+
+
+def _varying(features: Features) -> tuple[bool, ...]:
+    """Return the advertised features that depend on the state of a volume's replicas."""
+    return features.inline_contents, features.checked_create
 
 
 def _is_below_a_mirror(volume: Translator) -> bool:

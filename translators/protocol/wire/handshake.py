@@ -75,6 +75,8 @@ OUTLINE_BYTES_MAX = HANDSHAKE_BYTES_MAX // 2
 """A larger outline is not sent. `status` still checks the placement of such a tree."""
 LATER_CLIENT_KEY = "volgraph-knows-copies"
 """Sent by clients that distinguish good replicas from replaced or incomplete ones. First-release clients do not."""
+UPDATES_KEY = "volgraph-accepts-updates"
+"""Sent by clients that read the server's current `Limits` from each `CHILD_UP`."""
 LEASE_KEY = "volgraph-lock-lease"
 """The number of seconds for which the client may ignore a `PROBE` and keep the locks that other clients want."""
 INNER_LEASE_KEY = "volgraph-lease"
@@ -264,6 +266,17 @@ class Limits:
         limits = cls(record_bytes, open_fds, *knows, heals_all=codecs.old_text(answered, HEALS_ALL_KEY) == "1")
         first_release = is_ours and record_bytes == NO_LIMIT
         return attrs.evolve(limits, first_release=first_release, heals=heals, outline=_outline_from_options(answered))
+
+
+def child_up(limits: Limits) -> bytes:
+    """Encode the body of `CHILD_UP` for a client that sent `UPDATES_KEY`. For any other client it is empty."""
+    return opaque(codecs.encode_old(limits.as_options()))
+
+
+def read_child_up(reader: Reader) -> Limits:
+    options = codecs.decode_old(reader.opaque(HANDSHAKE_BYTES_MAX))
+    reader.done()
+    return Limits.from_options(options)
 
 
 def _outline_options(outline: Outline | None) -> dict[str, str]:
