@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import logging
 import os
 import platform
 import sys
@@ -21,7 +22,9 @@ from benchmarks import (
     cipher,
     copies,
     graph,
+    heals,
     inodes,
+    jobs,
     listings,
     names,
     offsite,
@@ -58,19 +61,25 @@ LOCAL: dict[str, Callable[[Scale], Awaitable[Table]]] = {
     "cluster listings": listings.cluster_listings,
     "trash": trash.trash,
     "trees": trees.trees,
+    "served heal": heals.served_heal,
     "offsite": offsite.offsite,
     "sharing": sharing.sharing,
     "start": start.start,
     "specs": specs.specs,
 }
 WIRE = "wire"
-SIMULATED: dict[str, Callable[[Scale], Table]] = {"tiers": tiers.tiers, "slow link": slow_link.slow_link}
+SIMULATED: dict[str, Callable[[Scale], Table]] = {
+    "jobs": jobs.jobs,
+    "tiers": tiers.tiers,
+    "slow link": slow_link.slow_link,
+}
 """These run on a simulated event loop."""
 TABLES = [*LOCAL, *SIMULATED, WIRE]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     options = _options(arguments)
+    logging.disable(logging.WARNING)  # several tables take replicas offline on purpose
     scale = QUICK if options.quick else FULL
     machine = f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}"
     print(f"{platform.node()}: Python {platform.python_version()} with {options.loop}, {machine}")

@@ -1,12 +1,12 @@
-"""Whole programs in a mounted mirror, beside GlusterFS's: `python -m benchmarks.mounts` (as root, one to ten minutes).
+"""Whole programs in a mounted mirror, against a GlusterFS mount: `python -m benchmarks.mounts [--quick]` (as root).
 
-All have two copies in memory (`/dev/shm`). GlusterFS runs as it is installed: two brick processes and its FUSE client;
-and once more with both bricks in the client, as no one installs it, but as our `volgraph mount` over two directories
-works.
+Each volume has two replicas in `/dev/shm`. GlusterFS has its defaults: glusterd creates the volume, and the mount uses
+its client volfile and the default kernel caching. volgraph runs with local bricks, and with one server per brick.
 """
 
 from __future__ import annotations
 
+import argparse
 import subprocess
 import sys
 import time
@@ -15,10 +15,9 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks.afr import replicate_volfile as without_servers
-from tests.support.gluster.mounts import mounted
+from tests.support.gluster.glusterd import running_cluster
+from tests.support.gluster.mounts import afr_volume, mounted, served
 from tests.support.gluster.real_gluster import Gluster
-from tests.support.gluster.volfiles import replicate_volfile
 
 TURNS = 2
 BLOCKS = 200
@@ -29,7 +28,7 @@ Place = Callable[[Path], AbstractContextManager[Path]]
 """Mounts a volume that keeps its files in the given folder."""
 
 
-def programs(where: Path, source: Path) -> Seconds:
+def programs(where: Path, source: Path, mib: int) -> Seconds:
     """The seconds of each program, in the order in which they ran."""
     taken: Seconds = {}
 
@@ -44,7 +43,7 @@ def programs(where: Path, source: Path) -> Seconds:
     run("git status again", "git", "-C", where / "clone", "status")
     run("rm -rf", "rm", "-rf", where / "tree", where / "clone")
     blocks = where / "blocks"
-    run("write 1 MiB blocks", "dd", "if=/dev/zero", f"of={blocks}", "bs=1M", f"count={BLOCKS}")
+    run("write 1 MiB blocks", "dd", "if=/dev/zero", f"of={blocks}", "bs=1M", f"count={mib}")
     subprocess.run(["dd", f"if={blocks}", "iflag=nocache", "count=0"], check=True, capture_output=True)
     run("read 1 MiB blocks", "dd", f"if={blocks}", "of=/dev/null", "bs=1M")
     blocks.unlink()
@@ -54,17 +53,8 @@ def programs(where: Path, source: Path) -> Seconds:
 @contextmanager
 def gluster_mounted(folder: Path) -> Iterator[Path]:
     folder.mkdir()
-    with Gluster(folder) as gluster:
-        bricks = [gluster.brick(name) for name in "ab"]
-        yield gluster.mount("mnt", replicate_volfile([brick.remote for brick in bricks]), "contents").path
-
-
-@contextmanager
-def gluster_alone_mounted(folder: Path) -> Iterator[Path]:
-    """Without brick processes."""
-    folder.mkdir()
-    with Gluster(folder) as gluster:
-        yield gluster.mount("mnt", without_servers([folder / name for name in "ab"]), "contents").path
+    with running_cluster(folder) as cluster, Gluster(folder) as gluster:
+        yield gluster.mount("mnt", cluster.volume("bench", "replica", "2", bricks=2).volfile, "all").path
 
 
 @contextmanager
@@ -74,26 +64,47 @@ def ours_mounted(folder: Path) -> Iterator[Path]:
         yield mount.path
 
 
-def compare(ours: Place, peers: Mapping[str, Place], turns: int = TURNS) -> None:
-    """Print the seconds of each program in all of these, and the ratios to the peers."""
-    places = (ours, *peers.values())
-    taken: list[list[Seconds]] = [[] for _ in places]
+@contextmanager
+def served_mounted(directory: Path) -> Iterator[Path]:
+    for name in "ab":
+        (directory / name).mkdir(parents=True)
+    with (
+        served(directory / "a", "a") as a,
+        served(directory / "b", "b") as b,
+        mounted(directory, spec=a + b + afr_volume("mirror", "ab")) as mount,
+    ):
+        yield mount.path
+
+
+def is_quick(description: str | None) -> bool:
+    """Parse the command line."""
+    parser = argparse.ArgumentParser(description=description)
+    parser.add_argument(
+        "--quick", action="store_true", help="one turn with an empty repository: the figures mean nothing"
+    )
+    return bool(parser.parse_args().quick)
+
+
+def compare(places: Mapping[str, Place], turns: int, quick: bool) -> None:
+    """Print the best seconds of each program in each place, and the ratio to the first place, which is the peer."""
+    taken: dict[str, list[Seconds]] = {name: [] for name in places}
     with TemporaryDirectory(dir="/dev/shm") as temporary:
-        folder = Path(temporary)
-        source = folder / "source"
-        subprocess.run(["git", "clone", "-q", "--depth", "1", SOURCE.as_uri(), source], check=True)
-        for number in range(turns):
-            for which, (place, found) in enumerate(zip(places, taken, strict=True)):
-                with place(folder / f"{which}-{number}") as mount:
-                    found.append(programs(mount, source))
-    print(f"{'seconds':20}{'volgraph':>10}" + "".join(f"{peer:>16}{'ratio':>7}" for peer in peers))
-    for name in taken[0][0]:
-        mine, *others = (min(turn[name] for turn in found) for found in taken)
-        print(f"{name:20}{mine:10.2f}" + "".join(f"{other:16.2f}{mine / other:7.2f}" for other in others))
+        source = Path(temporary, "source")
+        git = ["init"] if quick else ["clone", "--depth", "1", SOURCE.as_uri()]
+        subprocess.run(["git", *git, "-q", source], check=True)
+        for number in range(1 if quick else turns):
+            for name, place in places.items():
+                with place(Path(temporary, f"{name}-{number}")) as mount:
+                    taken[name].append(programs(mount, source, 1 if quick else BLOCKS))
+    peer, *ours = places
+    print(f"{'seconds':20}{peer:>10}" + "".join(f"{name:>12}{'ratio':>7}" for name in ours))
+    for program in taken[peer][0]:
+        base, *others = (min(turn[program] for turn in found) for found in taken.values())
+        print(f"{program:20}{base:10.2f}" + "".join(f"{other:12.2f}{other / base:7.2f}" for other in others))
 
 
 def main() -> int:
-    compare(ours_mounted, {"GlusterFS": gluster_mounted, "in one process": gluster_alone_mounted})
+    compare({"GlusterFS": gluster_mounted, "local": ours_mounted, "served": served_mounted}, TURNS, is_quick(__doc__))
     return 0
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from benchmarks.mounts import compare
+from benchmarks.mounts import compare, is_quick
 from tests.support.gluster.mounts import bricks, mounted
 from tests.support.gluster.volfiles import volume
 
@@ -39,7 +39,7 @@ def mergerfs_mounted(folder: Path) -> Iterator[Path]:
 
 
 def main() -> int:
-    compare(ours_mounted, {"mergerfs": mergerfs_mounted}, TURNS)
+    compare({"mergerfs": mergerfs_mounted, "volgraph": ours_mounted}, TURNS, is_quick(__doc__))
     return 0
 
 

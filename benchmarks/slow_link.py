@@ -11,8 +11,8 @@ import anyio
 
 import volgraph
 from benchmarks.measure import QUICK, Scale
+from benchmarks.simulation import MIB, PORT, SEED, LimitedUplinks
 from benchmarks.tables import Row, Table
-from benchmarks.tiers import MIB, PORT, SEED, LimitedUplinks
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Client, Memory, ReadAhead, Server, WriteBehind
 

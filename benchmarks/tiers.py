@@ -1,15 +1,11 @@
-"""A flat mirror against a binary tree whose inner nodes are servers.
-
-Both run on a simulated network in virtual time, with bricks in memory. The figures are counts, or follow from counts,
-so they do not depend on the machine. CPU and disk time are not modelled.
-"""
+"""A flat mirror against a binary tree whose inner nodes are servers, in virtual time."""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
-from functools import partial, wraps
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import wraps
 from typing import Any
 from unittest.mock import patch
 
@@ -17,40 +13,35 @@ import anyio
 
 import volgraph
 from benchmarks.measure import Scale
+from benchmarks.simulation import (
+    DISTANT_ROUND_TRIP_SECONDS,
+    MIB,
+    ONE_WAY_SECONDS,
+    SEED,
+    LimitedUplinks,
+    seconds,
+    served_volume,
+    simulate,
+)
 from benchmarks.tables import Row, Table
-from volgraph.graph import FOPS, Translator
-from volgraph.testing import SimNetwork, run, simulated
-from volgraph.testing.runtime.loop import now
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.graph import FOPS
+from volgraph.testing import SimNetwork
+from volgraph.translators import Memory
 
 SHAPES = ("flat", "tree")
-SEED = 1
-PORT = 24007
-ONE_WAY_SECONDS = 50e-6
-UPLINK_BYTES_PER_SECOND = 125e6  # 1 Gbit/s
-MIB = 1 << 20
 SMALL, LARGE = b"s" * 4096, b"l" * MIB
 REPEATS = 8
-"""Each operation runs this many times in a row. A bulk write has this many blocks of 1 MiB in all."""
-SETTLE_SECONDS = 20
-"""Long enough for delayed post-ops and unlocks to be sent."""
+"""Each operation runs this many times in a row."""
 
 Figures = dict[str, float]
+Operation = Callable[[volgraph.Volume, int], Awaitable[object]]
 
-
-class LimitedUplinks(SimNetwork):
-    """A network on which all connections of a host share one uplink, first come, first served."""
-
-    def __init__(self, one_way: float = ONE_WAY_SECONDS, bytes_per_second: float = UPLINK_BYTES_PER_SECOND) -> None:
-        super().__init__(SEED, delay=(one_way, one_way))
-        self._bytes_per_second = bytes_per_second
-        self._queued: Counter[str] = Counter()
-        self._busy_until: defaultdict[str, float] = defaultdict(float)
-
-    def transit_time(self, sender: str, receiver: str) -> float:
-        size, self._queued[sender] = self.bytes_sent[sender] - self._queued[sender], self.bytes_sent[sender]
-        self._busy_until[sender] = max(now(), self._busy_until[sender]) + size / self._bytes_per_second
-        return self._busy_until[sender] - now() + super().transit_time(sender, receiver)
+OPERATIONS: dict[str, Operation] = {
+    "create 4 KiB": lambda volume, number: _write(volume, f"/d/f{number}", "w", SMALL),
+    "write_bytes 4 KiB": lambda volume, number: volume.write_bytes(f"/d/g{number}", SMALL),
+    "overwrite 4 KiB": lambda volume, number: _write(volume, f"/d/f{number}", "r+", SMALL),
+    "stat": lambda volume, number: volume.stat(f"/d/f{number}"),
+}
 
 
 def tiers(scale: Scale) -> Table:
@@ -67,48 +58,63 @@ def tiers(scale: Scale) -> Table:
 def measure(shape: str, replicas: int) -> Figures:
     """Return all figures of one column, by row name."""
     figures: Figures = {}
-    for experiment in (_operations, _bulk_writes):
-        figures |= run(partial(experiment, shape, replicas), SEED, steps_max=10**9).value
+    for experiment in (_operations, _distant_sites, _bulk_writes):
+        figures |= simulate(experiment(shape, replicas))
     return figures
 
 
 async def _operations(shape: str, replicas: int) -> Figures:
-    """Count the fops, round trips and bytes of single operations, on links of unlimited bandwidth."""
+    """Count the fops, round trips and bytes of single operations, on equal links of unlimited bandwidth."""
     network = SimNetwork(SEED, delay=(ONE_WAY_SECONDS, ONE_WAY_SECONDS))
     fops_per_leaf, round_trips = {}, {}
     with _counting_brick_fops() as fops:
-        async with _volume(shape, replicas, network) as volume:
-            operations: dict[str, Callable[[int], Awaitable[object]]] = {
-                "create 4 KiB": lambda number: _write(volume, f"/d/f{number}", "w", SMALL),
-                "overwrite 4 KiB": lambda number: _write(volume, f"/d/f{number}", "r+", SMALL),
-                "stat": lambda number: volume.stat(f"/d/f{number}"),
-            }
-            for name, operation in operations.items():
+        async with served_volume(shape, replicas, network) as volume:
+            for name, operation in OPERATIONS.items():
                 fops.clear()
-                began = anyio.current_time()
-                for number in range(REPEATS):
-                    await operation(number)
-                round_trips[f"round trips, {name}"] = (anyio.current_time() - began) / (2 * ONE_WAY_SECONDS) / REPEATS
-                await anyio.sleep(SETTLE_SECONDS)
+                round_trips[f"round trips, {name}"] = await _mean_seconds(volume, operation) / (2 * ONE_WAY_SECONDS)
                 fops_per_leaf[f"fops per leaf, {name}"] = fops.total() / replicas / REPEATS
             before = network.bytes_sent["client"]
-            await _write(volume, "/d/large", "w", LARGE)
-            await anyio.sleep(SETTLE_SECONDS)
+            await seconds(_write(volume, "/d/large", "w", LARGE))
             sent = (network.bytes_sent["client"] - before) / MIB
     return {**fops_per_leaf, **round_trips, "MiB sent by the client for 1 MiB": sent}
 
 
+async def _distant_sites(shape: str, replicas: int) -> Figures:
+    """Time the operations when only the client's links are long, in round trips of such a link."""
+    network = SimNetwork(SEED, delay=(ONE_WAY_SECONDS, ONE_WAY_SECONDS))
+    for index in range(replicas):
+        network.set_latency("client", f"n{index:x}", DISTANT_ROUND_TRIP_SECONDS / 2 - ONE_WAY_SECONDS)
+    async with served_volume(shape, replicas, network) as volume:
+        return {
+            f"distant round trips, {name}": await _mean_seconds(volume, operation) / DISTANT_ROUND_TRIP_SECONDS
+            for name, operation in OPERATIONS.items()
+        }
+
+
+async def _mean_seconds(volume: volgraph.Volume, operation: Operation) -> float:
+    async def repeat() -> None:
+        for number in range(REPEATS):
+            await operation(volume, number)
+
+    return await seconds(repeat()) / REPEATS
+
+
 async def _bulk_writes(shape: str, replicas: int) -> Figures:
     """Measure write throughput when every host has a limited uplink."""
+
+    async def write(volume: volgraph.Volume, writers: int, mib: int) -> None:
+        async with anyio.create_task_group() as tasks:
+            for number in range(writers):
+                tasks.start_soon(_write, volume, f"/d/{number}", "w", LARGE, mib // writers)
+
     figures = {}
-    async with _volume(shape, replicas, LimitedUplinks()) as volume:
-        for name, writers in (("1 writer", 1), (f"{REPEATS} writers", REPEATS)):
-            began = anyio.current_time()
-            async with anyio.create_task_group() as tasks:
-                for number in range(writers):
-                    tasks.start_soon(_write, volume, f"/d/{writers}-{number}", "w", LARGE, REPEATS // writers)
-            figures[f"MiB/s at 1 Gbit/s per host, {name}"] = REPEATS / (anyio.current_time() - began)
-            await anyio.sleep(SETTLE_SECONDS)
+    for name, writers, mib, write_behind in (
+        ("1 writer", 1, 8, False),
+        ("8 writers", 8, 8, False),
+        ("1 writer with write-behind", 1, 32, True),  # more than its window
+    ):
+        async with served_volume(shape, replicas, LimitedUplinks(), write_behind) as volume:
+            figures[f"MiB/s at 1 Gbit/s per host, {name}"] = mib / await seconds(write(volume, writers, mib))
     return figures
 
 
@@ -116,29 +122,6 @@ async def _write(volume: volgraph.Volume, path: str, mode: str, block: bytes, bl
     async with volume.open(path, mode) as file:
         for _ in range(blocks):
             await file.write(block)
-
-
-@asynccontextmanager
-async def _volume(shape: str, replicas: int, network: SimNetwork) -> AsyncIterator[volgraph.Volume]:
-    """Start each server on a host of its own. Yield the client's volume, idle and with the directory /d."""
-    async with AsyncExitStack() as stack:
-
-        async def mirror(name: str, leaves: int) -> Translator:
-            sizes = [1] * leaves if shape == "flat" else [leaves // 2] * 2
-            return Afr(name, [await served(f"{name}{index:x}", size) for index, size in enumerate(sizes)])
-
-        async def served(name: str, leaves: int) -> Translator:
-            exported = Memory(name) if leaves == 1 else await mirror(name, leaves)
-            server = Server("server", [exported], listen_port=PORT, auth={name: "*"})
-            await stack.enter_async_context(volgraph.Graph(server, simulated(SEED, name, network)))
-            return Client(f"to-{name}", remote_host=name, remote_port=PORT, remote_subvolume=name)
-
-        top = await mirror("n", replicas)
-        volume = await stack.enter_async_context(volgraph.open(top, seams=simulated(SEED, "client", network)))
-        await volume.mkdir("/d")
-        await _write(volume, "/d/first", "w", SMALL)  # the first change also updates the generation numbers
-        await anyio.sleep(2 * SETTLE_SECONDS)
-        yield volume
 
 
 @contextmanager

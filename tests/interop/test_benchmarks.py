@@ -4,7 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks import mounts
 from tests.support.benchmarks import quick_run
+from tests.support.gluster.real_gluster import require_fuse
 
 
 def test_beside_a_real_glusterfs_every_row_has_its_peer(tmp_path: Path) -> None:
@@ -26,3 +28,22 @@ def test_a_volume_of_a_cluster_is_measured_by_both(tmp_path: Path, table: str, c
             pytest.skip(f"NOT RUN: {row['not_run']}")
         assert row["ratio"] > 0
     assert len(rows) == count
+
+
+def test_served_heal_is_compared_with_the_self_heal_daemon(tmp_path):
+    _, tables = quick_run(tmp_path, "served heal")
+    row = tables["served heal"]["beside GlusterFS"]
+
+    if row["not_run"]:
+        pytest.skip(f"NOT RUN: {row['not_run']}")
+    assert row["ratio"] > 0
+
+
+def test_mount_benchmark_leaves_the_caches_of_glusterfs_on(tmp_path):
+    require_fuse()
+    with mounts.gluster_mounted(tmp_path / "peer"):
+        log = (tmp_path / "peer/mnt.log").read_text()
+
+    (command_line,) = (line for line in log.splitlines() if "--process-name fuse" in line)
+    assert "-timeout" not in command_line
+    assert all(f"performance/{name}" in log for name in ("write-behind", "open-behind", "quick-read", "md-cache"))

@@ -204,6 +204,29 @@ def test_a_tree_trades_round_trips_for_the_bandwidth_of_the_client(tmp_path: Pat
     assert flat[1] < tree[1] < uplink / 2
 
 
+def test_jobs_table_has_every_job_with_its_bound(tmp_path):
+    _, tables = quick_run(tmp_path, "jobs")
+
+    assert {name: row["bound"] for name, row in tables["jobs"].items() if float(row["figure"]) > 0} == {
+        "heal the source tree, seconds": "<= 9",
+        "scrub the source tree, seconds": "<= 18",
+        "copy in the source tree, seconds": "<= 2.5",
+        "copy out the source tree, seconds": "",
+        "remove the source tree, seconds": "",
+        "copy a large file into a tree of 4, MiB/s": ">= 45",
+        "heal a nested local mirror, calls per file": "<= 7500",
+        "heal a flat local mirror, calls per file": "",
+    }
+
+
+def test_served_heal_is_measured_without_its_peers(tmp_path):
+    _, tables = quick_run(tmp_path, "served heal", path=str(tmp_path))
+    rows = tables["served heal"]
+
+    assert [name for name, row in rows.items() if row["not_run"]] == ["beside rsync -a", "beside GlusterFS"]
+    assert rows["CPU of client + servers"]["ours"]["cpu"][0] > 0
+
+
 def test_without_a_real_glusterfs_its_rows_say_why_they_did_not_run(tmp_path: Path) -> None:
     printed, tables = quick_run(tmp_path, "wire", path=str(tmp_path))
 

@@ -130,7 +130,7 @@ class Cluster(Daemon):
     def stop(self) -> None:
         """glusterd first, so that it starts nothing again; then what it has started."""
         super().stop()
-        pids = self._started()
+        pids = self.started_pids()
         for pid in pids:
             os.kill(pid, signal.SIGTERM)
         deadline = time.monotonic() + STOP_SECONDS
@@ -141,7 +141,7 @@ class Cluster(Daemon):
         for log in LOGS.glob(str(self.folder / "bricks").strip("/").replace("/", "-") + "*"):
             log.unlink()
 
-    def _started(self) -> list[int]:
+    def started_pids(self) -> list[int]:
         """The programs that ask this glusterd for their specs. No other one has its address."""
         found = []
         for process in Path("/proc").glob("[0-9]*"):

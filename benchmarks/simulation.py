@@ -1,0 +1,122 @@
+"""Served mirrors on a simulated network, in virtual time and with bricks in memory.
+
+Figures from here are counts, or follow from counts, so they do not depend on the machine. CPU and disk time are not
+modelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import selectors
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Awaitable, Coroutine
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any, TypeVar
+
+import anyio
+
+import volgraph
+from volgraph.graph import Translator
+from volgraph.testing import SimNetwork, simulated
+from volgraph.testing.runtime.loop import now
+from volgraph.translators import Afr, Client, Memory, Server, WriteBehind
+
+R = TypeVar("R")
+
+SEED = 1
+PORT = 24007
+ONE_WAY_SECONDS = 50e-6
+DISTANT_ROUND_TRIP_SECONDS = 0.02
+UPLINK_BYTES_PER_SECOND = 125e6  # 1 Gbit/s
+MIB = 1 << 20
+SETTLE_SECONDS = 20
+"""Long enough for delayed post-ops and unlocks to be sent, and for a client to reconnect."""
+
+
+class _TimeSkipper(selectors.SelectSelector):
+    """A selector that advances a clock instead of waiting."""
+
+    now = 0.0
+
+    def select(self, timeout: float | None = None) -> list[Any]:
+        if timeout is None:
+            raise RuntimeError("deadlock: all tasks wait, and no timer is set")
+        self.now += timeout
+        return []
+
+
+class _VirtualLoop(asyncio.SelectorEventLoop):
+    def __init__(self) -> None:
+        self._skipper = _TimeSkipper()
+        super().__init__(self._skipper)
+
+    def time(self) -> float:
+        return self._skipper.now
+
+
+def simulate(main: Coroutine[Any, Any, R]) -> R:
+    """Run a coroutine in virtual time, with tasks in asyncio's order.
+
+    The testing kit's loop shuffles tasks. A lock then overtakes its create, which costs extra round trips.
+    """
+    with asyncio.Runner(loop_factory=_VirtualLoop) as runner:
+        return runner.run(main)
+
+
+async def seconds(work: Awaitable[object]) -> float:
+    """Return the virtual time that `work` takes, after letting the volume become idle again."""
+    began = anyio.current_time()
+    await work
+    elapsed = anyio.current_time() - began
+    await anyio.sleep(SETTLE_SECONDS)
+    return elapsed
+
+
+class LimitedUplinks(SimNetwork):
+    """A network on which all connections of a host share one uplink, first come, first served."""
+
+    def __init__(self, one_way: float = ONE_WAY_SECONDS, bytes_per_second: float = UPLINK_BYTES_PER_SECOND) -> None:
+        super().__init__(SEED, delay=(one_way, one_way))
+        self._bytes_per_second = bytes_per_second
+        self._queued: Counter[str] = Counter()
+        self._busy_until: defaultdict[str, float] = defaultdict(float)
+
+    def transit_time(self, sender: str, receiver: str) -> float:
+        size, self._queued[sender] = self.bytes_sent[sender] - self._queued[sender], self.bytes_sent[sender]
+        self._busy_until[sender] = max(now(), self._busy_until[sender]) + size / self._bytes_per_second
+        return self._busy_until[sender] - now() + super().transit_time(sender, receiver)
+
+
+def client_of(host: str) -> Client:
+    return Client(f"to-{host}", remote_host=host, remote_port=PORT, remote_subvolume=host)
+
+
+@asynccontextmanager
+async def served_volume(
+    shape: str, replicas: int, network: SimNetwork, write_behind: bool = False, **options: Any
+) -> AsyncIterator[volgraph.Volume]:
+    """Start a `flat` mirror or a binary `tree`. Yield the client's volume, idle and with the directory /d.
+
+    Each server has its own host. Those of the first level are n0, n1 and so on. `options` apply to every mirror.
+    """
+    async with AsyncExitStack() as stack:
+
+        async def mirror(name: str, leaves: int) -> Translator:
+            sizes = [1] * leaves if shape == "flat" else [leaves // 2] * 2
+            return Afr(name, [await served(f"{name}{index:x}", size) for index, size in enumerate(sizes)], **options)
+
+        async def served(name: str, leaves: int) -> Translator:
+            exported = Memory(name) if leaves == 1 else await mirror(name, leaves)
+            server = Server("server", [exported], listen_port=PORT, auth={name: "*"})
+            await stack.enter_async_context(volgraph.Graph(server, simulated(SEED, name, network)))
+            return client_of(name)
+
+        top = await mirror("n", replicas)
+        if write_behind:
+            top = WriteBehind("behind", [top], active=True)
+        volume = await stack.enter_async_context(volgraph.open(top, seams=simulated(SEED, "client", network)))
+        await volume.mkdir("/d")
+        async with volume.open("/d/first", "w") as file:  # the first change also updates the generation numbers
+            await file.write(b"first")
+        await anyio.sleep(2 * SETTLE_SECONDS)
+        yield volume
