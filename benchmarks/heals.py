@@ -28,7 +28,7 @@ from tests.support.gluster.real_gluster import PROGRAM_SECONDS, Gluster, Missing
 from tests.support.waiting import wait_until
 from volgraph.translators import Afr, Client
 
-FILES, TURNS = 2000, 3
+FILES, TURNS = 2000, 2
 
 
 async def served_heal(scale: Scale, with_peers: bool = True) -> Table:

@@ -64,7 +64,7 @@ def simulate(main: Coroutine[Any, Any, R]) -> R:
 
 
 async def seconds(work: Awaitable[object]) -> float:
-    """Return the virtual time that `work` takes, after letting the volume become idle again."""
+    """Return the virtual time that `work` takes. The volume is idle again when this returns."""
     began = anyio.current_time()
     await work
     elapsed = anyio.current_time() - began

@@ -171,4 +171,4 @@ def test_the_figures_of_trees_are_those_of_the_benchmark(shape: str, replicas: i
     column, index = 1 + tiers.SHAPES.index(shape), re.findall(r"\d+", header[1]).index(str(replicas))
     printed = {row[0]: float(row[column].split(" / ")[index]) for row in rows}
 
-    assert printed == pytest.approx(tiers.measure(shape, replicas), rel=0.15)  # task order moves the creates by a tenth
+    assert printed == pytest.approx(tiers.measure(shape, replicas), rel=0.05)
