@@ -68,6 +68,7 @@ from .replies import (
 from .runtime.futures import ReadyReply, ReplyFuture
 from .runtime.seams import Seams
 from .runtime.tasks import started
+from .secret_files import HoldsSecrets, SecretFile
 from .stalls import StallGuard
 from .translator import (
     EVERYTHING,
@@ -147,6 +148,7 @@ __all__ = [
     "FopKind",
     "Gfid",
     "Graph",
+    "HoldsSecrets",
     "Iatt",
     "Inodes",
     "Loc",
@@ -170,6 +172,7 @@ __all__ = [
     "Renamed",
     "ReplyFuture",
     "Seams",
+    "SecretFile",
     "Share",
     "Sought",
     "Space",

@@ -12,7 +12,7 @@ import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import anyio
 import attrs
@@ -210,6 +210,9 @@ def bind(node: Translator, entered: bool) -> None:
 def intercept(node: Translator, wrap: Callable[[FopTable], FopTable]) -> None:
     """Apply a function like `wrap_fops` to a node from outside, after its own. Call this before entering the graph."""
     node._fop_interceptors += (wrap,)
+
+
+Warn: TypeAlias = Callable[[str], object]
 
 
 @frozen
@@ -464,8 +467,13 @@ class Graph(RetiredOptions):
     def is_reloadable(self) -> bool:
         return False
 
-    async def reconfigure(self, spec: Spec, top: str | None = None) -> bool:
-        """Switch to another spec, as `Volume.reconfigure` does. Return False if the graph already has this one."""
+    async def reconfigure(
+        self, spec: Spec, top: str | None = None, *, anyway: bool = False, warn: Warn | None = None
+    ) -> bool:
+        """Switch to another spec, as `Volume.reconfigure` does. Return False if the graph already has this one.
+
+        Warnings are logged, and passed to `warn`, also if the spec is then refused.
+        """
         raise OSError(errno.EOPNOTSUPP, "the process that has the volume open did not open it with reloadable=True")
 
     def front_of(self, node: Translator) -> Translator:

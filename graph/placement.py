@@ -65,6 +65,11 @@ class Placement:
     """The fixed paths and xattr names that it keeps for itself. They are compared as text."""
     movable: bool = False
     """True if the volume's files are stored alike wherever the node is, so that editing the spec can move it."""
+    transforms: bool = False
+    """True if the node stores contents or names in a form that only it can read. A reload then keeps it in place.
+
+    This is implied for a `BlockTransform`, and for a node that breaks `PLAINTEXT` or `WHOLE_FILES`.
+    """
 
 
 class Placed(ABC):

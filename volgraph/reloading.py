@@ -2,7 +2,7 @@
 
 A disk has one owner at a time, so the new nodes cannot start beside the old ones. A reload holds all calls at the
 gates, stops the old nodes as at a normal close, starts the new ones, and reopens the fds. If that fails, the old spec
-is linked and started again. The bricks stay locked throughout.
+is started again, with the secrets that it had. The bricks stay locked throughout.
 
 The graph itself, its tasks, its gates and the servers at its top outlive each `Generation` of nodes.
 """
@@ -12,26 +12,28 @@ from __future__ import annotations
 import errno
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from itertools import chain
 from types import TracebackType
-from typing import TypeAlias
+from typing import Any, NoReturn, TypeAlias
 
 import anyio
 import attrs
 
-from volgraph.graph import Fd, Graph, ParentDown, ParentUp, ReplyFuture, State, Translator, fail
+from volgraph.graph import ChildDown, Event, Fd, Graph, ParentDown, ParentUp, ReplyFuture, State, Translator, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Handover, LocalDisk, find_all, mirrors_in
-from volgraph.graph.graph import Origin
+from volgraph.graph.graph import Origin, Warn
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import not_up
 from volgraph.graph.status.probe import query
 from volgraph.graph.translator import implementation_of, is_server
 from volgraph.translators.base.exchange import Frontend, Gate
-from volgraph.volspec import Spec
+from volgraph.volspec import Spec, SpecError
 
 from .sharing.acquire import refuse_overlaps
 from .sharing.control_socket import prepare_sharing
+from .spec_checks import kept_names, secrets_of, spec_warnings, volume_change
 from .text import spec_words
 
 log = logging.getLogger("volgraph")
@@ -42,12 +44,36 @@ QUIET_SECONDS = 3.0
 """How long calls wait for replicas that do not reply, if the volume is up without them."""
 START_SECONDS = 10.0
 """How long calls wait for a volume that is not up."""
+SECRET_SECONDS = 10.0
+"""How long a reload waits for the file of a secret. Calls continue in the meantime."""
+RETRY_SECONDS = 5.0
+"""The interval between attempts to start the old spec, if a rollback has failed."""
 
 Stale: TypeAlias = Mapping[str, Mapping[str, Sequence[str]]]
 """`Handover.stale_replicas` of each mirror, by name."""
 
 RESTART = Remedy("restart the process to apply this change")
 TRY_AGAIN = Remedy("reload again when it has finished")
+SAME_VOLUME = (
+    Remedy("check the subvolumes and directories in the spec; its last volume is the top"),
+    Remedy("--anyway applies it, but files may then be missing, unreadable or unreplicated"),
+)
+
+
+@attrs.define(eq=False)
+class _Offline(Translator):
+    """Takes the place of a volume while neither the new spec nor the old one starts."""
+
+    type_name = "stopped"
+
+    reason: str = ""
+
+    def relay(self, fop: Any, *args: Any, **kwargs: Any) -> NoReturn:
+        raise fail(errno.ENOTCONN, self.name)
+
+    def notify(self, event: Event) -> None:
+        if isinstance(event, ParentUp):
+            self.rise(ChildDown(self, self.reason))
 
 
 @define(eq=False)
@@ -120,6 +146,12 @@ class ReloadableGraph(Graph):
         self._commands = 0
         """The number of tasks inside `stable`."""
         self._closing = False
+        self._secrets = secrets_of(first.top)
+        """Those of the spec in use."""
+        self._stale: Stale = {}
+        """As of the last stop."""
+        self._is_offline = False
+        """A rollback has failed, and the nodes are placeholders."""
         self.front = self.front_of(first.top)
 
     @property
@@ -187,44 +219,95 @@ class ReloadableGraph(Graph):
 
     # --- reloading ----------------------------------------------------------------------------------------------------
 
-    async def reconfigure(self, spec: Spec, top: str | None = None) -> bool:
-        return await self.tasks.start(self._reconfigure(spec, top))  # a cancelled caller must not leave it half done
+    async def reconfigure(
+        self, spec: Spec, top: str | None = None, *, anyway: bool = False, warn: Warn | None = None
+    ) -> bool:
+        def report(warning: str) -> None:
+            log.warning("%s", warning)
+            if warn is not None:
+                warn(warning)
 
-    async def _reconfigure(self, spec: Spec, top: str | None) -> bool:
-        async with self._turn:
+        async def in_turn() -> bool:
+            async with self._turn:
+                return await self._reconfigure(spec, top, anyway, report)
+
+        return await self.tasks.start(in_turn())  # a cancelled caller must not leave it half done
+
+    async def _reconfigure(self, spec: Spec, top: str | None, anyway: bool, warn: Warn) -> bool:
+        if not self._is_offline:
             self._refuse_unsupported()
             if self.origin.has(spec):
                 return False
-            new = self._linked(spec, None if is_server(self.top) else top)
-            for check in self.reload_checks:
-                await check(new)
-            refuse_overlaps(new)
-            self._refuse_other_server(new.top)
-            await self._refuse_stale_remainder(new)
-            await self._wait_for_commands()
-            self.reloading = reloading = ReplyFuture[None]()
-            try:
-                await self._apply(spec, new)
-            finally:
-                self.reloading = None
-                for frontend in self._frontends:
-                    frontend.after_reload()
-                for gate in self._gates:
-                    gate.resume()
-                reloading.resolve(None)
-                self.node_changed()
-            return True
+        new, old = await self._linked(spec, None if is_server(self.top) else top), await self._relinked()
+        for check in self.reload_checks:
+            await check(new)
+        refuse_overlaps(new)
+        self._refuse_other_server(new.top)
+        donor = new.top
+        keeps_nodes = self._server and not self._is_offline and _differs_only_in_top(self.origin.spec, spec, donor.name)
+        if not keeps_nodes:
+            await self._read_secrets(new)
+        for warning in await spec_warnings(new):
+            warn(warning)
+        if not anyway and (change := volume_change(old.top, new.top)):
+            raise refusal(errno.EINVAL, f"the new spec describes another volume: it {change}", *SAME_VOLUME)
+        await self._refuse_stale_remainder(kept_names(old.top, new.top))
+        async with self._switching():
+            if not keeps_nodes:
+                await self._replace_nodes(new, old, warn)
+            if isinstance(self._server, Frontend):
+                await self._server.adopt_options(donor)
+            self.origin = attrs.evolve(self.origin, spec=spec)
+            self.spec, self.warnings = new.spec, new.warnings
+        return True
+
+    @asynccontextmanager
+    async def _switching(self) -> AsyncIterator[None]:
+        """Keep commands away from the nodes. At the end, let all clients continue with the nodes that run then."""
+        await self._wait_for_commands()
+        self.reloading = reloading = ReplyFuture[None]()
+        try:
+            yield
+        finally:
+            self.reloading = None
+            for frontend in self._frontends:
+                frontend.after_reload()
+            for gate in self._gates:
+                gate.resume()
+            reloading.resolve(None)
+            self.node_changed()
 
     @property
     def _frontends(self) -> list[Frontend]:
         return [node for node in self._started if isinstance(node, Frontend)]
 
-    def _linked(self, spec: Spec, top: str | None) -> Graph:
-        graph = self.origin.link(spec, top)
+    async def _linked(self, spec: Spec, top: str | None) -> Graph:
+        graph = await self.seams.blocking.run(self.origin.link, spec, top)  # it may stat a file in our own mount
         graph.seams, graph.options = self.seams, self.options
         if self.options.control_socket:
             prepare_sharing(graph)
         return graph
+
+    async def _relinked(self) -> Graph:
+        """Return new nodes of the spec in use, with the secrets that it has read. Their files may be gone by now."""
+        graph = await self._linked(self.origin.spec, self.top.name)
+        for name, secrets in secrets_of(graph.top).items():
+            for secret, in_use in zip(secrets, self._secrets.get(name, ()), strict=False):
+                secret.inherit(in_use)
+        return graph
+
+    async def _read_secrets(self, new: Graph) -> None:
+        secrets = secrets_of(new.top)
+        if self._server is not None:
+            secrets.pop(self._server.name, None)  # it keeps its listener
+        with closing(
+            self.seams.blocking.alone(1)
+        ) as thread:  # a read that hangs must not occupy a thread of the bricks
+            for secret in chain.from_iterable(secrets.values()):
+                with anyio.move_on_after(SECRET_SECONDS) as timeout:
+                    await secret.get(thread)
+                if timeout.cancelled_caught:
+                    raise fail(errno.ETIMEDOUT, secret.path)
 
     def _refuse_unsupported(self) -> None:
         if self.top.exchanges_child:
@@ -242,9 +325,8 @@ class ReloadableGraph(Graph):
         if isinstance(self._server, Frontend) and (key := self._server.fixed_option(new)):
             raise refusal(errno.EINVAL, f"{new.name}: option {key} cannot change while the server runs", RESTART)
 
-    async def _refuse_stale_remainder(self, new: Graph) -> None:
-        """Raise EBUSY if `new` removes an active replica and keeps no good one. Applications would see older files."""
-        names = {node.name for node in new.nodes}
+    async def _refuse_stale_remainder(self, names: set[str]) -> None:
+        """Raise EBUSY if keeping only these nodes leaves a mirror no good replica. Applications would see old files."""
         for mirror in mirrors_in(self.nodes):
             if not 0 < sum(child.name in names for child in mirror.children) < len(mirror.children):
                 continue
@@ -264,51 +346,45 @@ class ReloadableGraph(Graph):
         if self._closing:
             raise fail(errno.ENOTCONN, "the graph was closed")
 
-    async def _apply(self, spec: Spec, new: Graph) -> None:
-        donor = new.top
-        if self._server is None or not _differs_only_in_top(self.origin.spec, spec, donor.name):
-            await self._replace_nodes(new)
-        if isinstance(self._server, Frontend):
-            await self._server.adopt_options(donor)
-        self.origin = attrs.evolve(self.origin, spec=spec)
-        self.spec, self.warnings = new.spec, new.warnings
-
-    async def _replace_nodes(self, new: Graph) -> None:
-        """Switch to the nodes of `new`. After an error, the old nodes run, or new ones of the old spec."""
-        for frontend in self._frontends:
-            await frontend.before_reload()
+    async def _replace_nodes(self, new: Graph, old: Graph, warn: Warn) -> None:
+        """Switch to the nodes of `new`. After an error, the present nodes still run, or those of `old`."""
         linked = await self._quiesce()
         may_be_down = {node.name for node in self._generation.volumes if node.state is not State.UP}
-        mirrors = find_all(self.nodes, Handover)
-        stale = {node.name: mirror.stale_replicas() for node, mirror in mirrors.items()}
+        if not self._is_offline:
+            self._stale = {node.name: each.stale_replicas() for node, each in find_all(self.nodes, Handover).items()}
         with ExitStack() as locks:
             for disk in find_all(self.nodes, LocalDisk).values():
                 locks.enter_context(disk.reserved())
             await self._stop_generation({gate: gate.child for gate in self._gates})
             targets = dict[Gate, Translator]()
             try:
-                await self._start_generation(new, stale)
+                await self._start_generation(new)
                 self._refuse_down(may_be_down)
                 targets = self._targets()
                 lost = {gate: await gate.open_files(node) for gate, node in targets.items()}
                 _refuse_lost_files(linked, lost)
             except Exception:
                 await self._stop_generation(targets)
-                await self._roll_back(stale)
+                await self._roll_back(old, warn)
                 raise
-            await self._commit(targets, lost)
+            self._secrets, self._is_offline = secrets_of(new.top), False
+            await self._commit(targets, lost, warn)
 
     async def _quiesce(self) -> set[Fd]:
         """Hold all calls and flush all files. Return the files that the next generation must be able to open.
 
         Upper gates come first, because their calls may wait for a lock that a lower gate's client is about to release.
         """
+        for frontend in self._frontends:
+            await frontend.before_reload()
         linked, level = set[Fd](), {node: number for number, node in enumerate(self.nodes)}
         for gate in sorted(self._gates, key=lambda each: -level[each.child]):
             if not await gate.hold():
                 raise refusal(errno.EBUSY, f"a call to {gate.name} does not finish", TRY_AGAIN)
             if (error := await gate.flush_files()) is not None:
                 raise refusal(error.errno or errno.EIO, f"an open file cannot be flushed: {error.strerror}")
+            if not await gate.save_listings():
+                raise refusal(errno.EBUSY, "a very large directory is being listed", TRY_AGAIN)
             linked |= await gate.linked_files()
         return linked
 
@@ -323,7 +399,7 @@ class ReloadableGraph(Graph):
         except Exception as error:  # every node has been stopped nonetheless
             log.warning("%s did not stop cleanly: %s", generation.graph.top.name, error)
 
-    async def _start_generation(self, graph: Graph, stale: Stale) -> None:
+    async def _start_generation(self, graph: Graph) -> None:
         """Start a graph's nodes, and wait until they have reported their states."""
         if self._server is not None:
             graph.replace_top(self._server)
@@ -335,7 +411,7 @@ class ReloadableGraph(Graph):
         if any(volume.state is not State.UP for volume in generation.volumes):
             await graph.heard_from_all(START_SECONDS - QUIET_SECONDS)
         for node, mirror in find_all(graph.nodes, Handover).items():
-            mirror.inherit_stale_replicas(stale.get(node.name, {}))
+            mirror.inherit_stale_replicas(self._stale.get(node.name, {}))
 
     def _refuse_down(self, may_be_down: set[str]) -> None:
         """Raise ENOTCONN unless the volume is up. Of several exports, those that were down before may stay down."""
@@ -352,17 +428,46 @@ class ReloadableGraph(Graph):
         found = {gate: graph.top if gate is self.front else nodes.get(gate.name) for gate in self._gates}
         return {gate: node for gate, node in found.items() if node is not None}
 
-    async def _roll_back(self, stale: Stale) -> None:
-        """Start the old spec again. It may stay down, as it might have by now anyway."""
+    async def _roll_back(self, old: Graph, warn: Warn) -> None:
+        """Start the old spec again. It may stay down, as it might have by now anyway, or even fail to start."""
         try:
-            await self._start_generation(self._linked(self.origin.spec, self.top.name), stale)
+            await self._start_generation(old)
+            self._secrets, self._is_offline = secrets_of(old.top), False
         except Exception as error:
-            self.tasks.surface(error)  # there are no nodes left to serve with
-            raise
+            why = (error.filename, error.strerror or error) if isinstance(error, OSError) else (repr(error),)
+            reason = ": ".join(["the spec in use does not start again", *(str(part) for part in why if part)])
+            await self._stop_generation({})
+            await self._start_generation(self._placeholders(reason))
+            if not self._is_offline:
+                warn(f"{reason}; the volume is offline until it does")
+                self._is_offline = True
+                self.tasks.start_daemon(self._keep_restarting())
         targets = self._targets()
-        await self._commit(targets, {gate: await gate.open_files(node) for gate, node in targets.items()})
+        await self._commit(targets, {gate: await gate.open_files(node) for gate, node in targets.items()}, warn)
 
-    async def _commit(self, targets: Mapping[Gate, Translator], lost: Mapping[Gate, Mapping[Fd, int]]) -> None:
+    def _placeholders(self, reason: str) -> Graph:
+        volumes = [_Offline(node.name, reason=reason) for node in self._generation.volumes]
+        top = volumes[0] if self._server is None else _Offline(self._server.name, volumes)
+        return Graph(top, self.seams, options=self.options)
+
+    async def _keep_restarting(self) -> None:
+        while self._is_offline:
+            await self.seams.clock.sleep(RETRY_SECONDS)
+            with suppress(OSError, SpecError):  # a command is running, or a plugin cannot be loaded
+                await self.tasks.start(self._restart())
+
+    async def _restart(self) -> None:
+        async with self._turn:
+            if self._is_offline:
+                old = await self._relinked()
+                async with self._switching():
+                    await self._quiesce()
+                    await self._stop_generation({gate: gate.child for gate in self._gates})
+                    await self._roll_back(old, log.warning)
+
+    async def _commit(
+        self, targets: Mapping[Gate, Translator], lost: Mapping[Gate, Mapping[Fd, int]], warn: Warn
+    ) -> None:
         graph = self._generation.graph
         if graph.top is not self.top:
             graph.top.parents += self.top.parents
@@ -371,6 +476,9 @@ class ReloadableGraph(Graph):
         for gate in removed:
             gate.resume()  # its calls fail on the stopped node
         for gate, node in targets.items():
+            for fd, pid in gate.newly_stale(lost[gate]).items():
+                opener = f"pid {pid}" if pid > 0 else "a client"
+                warn(f"an unlinked file that {opener} opened (inode {fd.gfid.ino}) is lost; it now fails with ESTALE")
             gate.switch_to(node, lost[gate])
         for gate in targets:
             await gate.lock_again()

@@ -239,7 +239,7 @@ class Volume(VolumeFiles):
 
     # --- reloads ---------------------------------------------------------------------------------------------------
 
-    async def reconfigure(self, spec: StrPath | Spec | None = None) -> None:
+    async def reconfigure(self, spec: StrPath | Spec | None = None, *, anyway: bool = False) -> None:
         """Switch to another spec while the volume is in use. This needs `volgraph.open(..., reloadable=True)`.
 
         `spec` is a path, a text, a URL or a `Spec`, and is read with the parameters and types given to `open`. By
@@ -247,11 +247,14 @@ class Volume(VolumeFiles):
         another process owns the bricks, that process reloads.
 
         Calls wait while the nodes are replaced. Open files stay open and keep their locks, with these limits: a file
-        that has been unlinked fails with ESTALE, and locks are free for a moment.
+        that has been unlinked fails with ESTALE, and locks are free for a moment. Each such file, and each warning
+        about the spec, is logged.
 
         After any of these errors the old spec is still in use:
 
         - `SpecError` if the spec is invalid, and the errors of `open` if it cannot start, such as ENOTCONN.
+        - EINVAL if it describes another volume: it drops or bypasses a mirror or a pool, or adds or drops a content
+          transform such as a cipher. `anyway` allows that.
         - ESTALE if the new volume lacks a file that is open.
         - EBUSY if a heal or a call does not finish within ten seconds.
         - EOPNOTSUPP if the volume is not reloadable, or keeps files in memory.
@@ -262,7 +265,7 @@ class Volume(VolumeFiles):
         if spec is None and not origin.source:
             raise TypeError("the volume was not opened from a file: pass the new spec")
         new = await origin.read(origin.source if spec is None else spec)
-        await self.graph.reconfigure(attrs.evolve(new, folder=new.folder or origin.spec.folder))
+        await self.graph.reconfigure(attrs.evolve(new, folder=new.folder or origin.spec.folder), anyway=anyway)
         self._caller.inspect_graph()
 
     # --- state -----------------------------------------------------------------------------------------------------

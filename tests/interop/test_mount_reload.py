@@ -2,12 +2,22 @@
 
 import fcntl
 import os
+import tempfile
 from functools import partial
 
 import pytest
 
 from tests.support.gluster.mounts import need_fuse
-from tests.support.reloading import RECIPES, Writer, edit, follow_recipe, service, write_photos_spec
+from tests.support.reloading import (
+    BYPASS,
+    RECIPES,
+    Writer,
+    edit,
+    exec_reload,
+    follow_recipe,
+    service,
+    write_photos_spec,
+)
 from tests.support.waiting import wait_until
 from volgraph.command import main
 
@@ -49,6 +59,47 @@ def test_heal_and_eject_take_the_mount_point_although_the_spec_is_broken(spec, t
         assert main(["eject", "--undo", "mount", "b"]) == 0
         assert main(["heal", "mount"]) == 0
     assert (tmp_path / "b/photos/file").read_bytes() == b"new"
+
+
+def test_listing_survives_and_an_unlinked_file_is_reported(spec, tmp_path, capfd):
+    names = [f"{number:0200}" for number in range(300)]
+    reload = partial(exec_reload, "mount/volgraph-mount@.service", {"/srv/%i": "mount"})
+    with service("mount", "photos.vol", "mount", cwd=tmp_path):
+        for name in names:
+            (tmp_path / "mount" / name).touch()
+        unlinked, path = tempfile.mkstemp(dir="mount")
+        inode = os.stat(path).st_ino
+        os.unlink(path)
+        with os.scandir("mount") as listing:
+            seen = [next(listing).name]
+            edit(spec, "subvolumes a b", "subvolumes b a")
+            assert reload() == 0
+            seen += [entry.name for entry in listing]
+        os.close(unlinked)
+        assert sorted(seen) == names
+        assert str(inode) in capfd.readouterr().out
+        spec.write_text(spec.read_text() + BYPASS)
+        assert reload() == 1
+
+
+def test_off_site_key_inside_the_mount_does_not_deadlock(spec, tmp_path):
+    follow = """
+        volume far
+          type storage/posix
+          option directory c
+        end-volume
+        volume offsite
+          type features/follow
+          option target far
+          option key-file mount/key
+          subvolumes mirror
+        end-volume
+    """
+    with service("mount", "photos.vol", "mount", cwd=tmp_path):
+        assert main(["keygen", "mount/key"]) == 0
+        spec.write_text(spec.read_text() + follow)
+        assert main(["reload", "mount"]) == 0
+        assert main(["heal", "mount"]) == 0
 
 
 def test_a_brick_inside_the_mount_is_refused(spec, tmp_path):

@@ -23,6 +23,14 @@ RECIPES = {
 }
 """The disks in use after each recipe."""
 COMMAND = re.compile(r"^\$ (.*?)\n(.*?)(?=^\$ |\Z)", re.MULTILINE | re.DOTALL)
+BYPASS = "volume top\n type features/trash\n subvolumes a\nend-volume\n"
+"""Appended to the spec of a mirror, this uses one replica directly."""
+
+
+def exec_reload(unit: str, paths: dict) -> int:
+    """Run the command whose exit status `systemctl reload` reports, with other paths."""
+    (line,) = re.findall(r"^ExecReload=/usr/local/bin/volgraph (.*)", (ROOT / "examples" / unit).read_text(), re.M)
+    return main([str(paths.get(word, word)) for word in line.split()])
 
 
 def edit(spec: Path, old: str, new: str) -> None:

@@ -5,6 +5,8 @@ starts the new child beside the old one. A `Gate` is one that stands outside the
 old nodes first. Both take the same steps:
 
     hold, flush_files, close_files, open_files, switch_to, lock_again, resume
+
+A reload also calls `save_listings`, because a directory offset means nothing to the next child.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ import attrs
 from volgraph.graph import (
     FOPS,
     Call,
+    Entries,
+    Entry,
     Fd,
     Flock,
     Loc,
@@ -39,6 +43,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import errno_of
 from volgraph.graph.features import (
+    LISTING_BYTES,
     Features,
     HintedLoc,
     PathQuery,
@@ -63,6 +68,10 @@ ONE_TIME_FLAGS = os.O_CREAT | os.O_EXCL | os.O_TRUNC
 """Open flags that must not take effect again when a file is reopened."""
 DRAIN_SECONDS = 10.0
 """How long `hold` waits for the calls in flight."""
+REWIND_SECONDS = 1.0
+"""How long `save_listings` spends on entries that were already returned, which only a seekdir needs."""
+ENTRY_BYTES = 256
+"""The space that an entry of a saved listing takes in a page, without its name. It suffices for the wire format."""
 POLL_SECONDS = 0.002
 LOCKING_SECONDS = 3.0
 """How long a server may take to notice that the old connection has ended and release its locks."""
@@ -73,6 +82,54 @@ TRACKED_MIN = 64
 def _own_call() -> Call:
     """Return the caller that flushes and reopens fds. Permissions were checked at the first open."""
     return Call(pid=-1)
+
+
+@attrs.define(eq=False)
+class SavedListing:
+    """The entries after offset `start`, as an earlier child listed them. They have no attributes, which would age."""
+
+    start: int = 0
+    entries: list[Entry] = attrs.Factory(list)
+    error: int = 0
+    """The errno with which the listing broke off, if any."""
+    _has_ended: bool = False
+    _next_index: dict[int, int] = attrs.Factory(dict)
+
+    def add(self, page: Entries) -> None:
+        for each in page.entries:
+            self.entries.append(Entry(each.name, each.offset, each.kind, each.gfid))
+            self._next_index[each.offset] = len(self.entries)
+        self._has_ended = page.end or not page.entries
+
+    async def read(self, node: Translator, call: Call, fd: Fd, deadline: float) -> bool:
+        """Fetch the remaining entries. Return False if the deadline has passed first."""
+        while not self._has_ended and node.seams.clock.monotonic() < deadline:
+            offset = self.entries[-1].offset if self.entries else self.start
+            try:
+                self.add(await node.readdir(call.with_xdata(None), fd, LISTING_BYTES, offset))
+            except OSError as error:
+                self.error, self._has_ended = errno_of(error), True
+            await anyio.lowlevel.checkpoint()
+        return self._has_ended
+
+    def ends_with(self, rest: SavedListing) -> bool:
+        index = self._next_index.get(rest.start)
+        ours, theirs = ([(each.name, each.offset) for each in part] for part in (self.entries[index:], rest.entries))
+        return index is not None and ours == theirs and self.error == rest.error
+
+    def page(self, size: int, offset: int) -> Entries:
+        index = 0 if offset == self.start else self._next_index.get(offset)
+        if index is None:
+            raise fail(errno.ENOTCONN, "the volume was reconfigured during the listing")
+        if index == len(self.entries) and self.error:
+            raise fail(self.error)
+        page = list[Entry]()
+        for entry in self.entries[index : index + 1 + size // ENTRY_BYTES]:
+            size -= ENTRY_BYTES + len(entry.name)
+            if page and size < 0:
+                break
+            page.append(attrs.evolve(entry))
+        return Entries(page, index + len(page) == len(self.entries) and not self.error)
 
 
 @attrs.define(eq=False, repr=False, on_setattr=attrs.setters.NO_OP)
@@ -91,13 +148,15 @@ class Exchange(Translator):
     _coroutines: list[CoroutineType[Any, Any, Any]] = attrs.field(init=False, factory=list)
     """The calls in flight: a count of the futures, and the coroutines, including some that have finished."""
     _prune_at: int = attrs.field(init=False, default=TRACKED_MIN)
-    _fds: dict[Fd, int] = attrs.field(init=False, factory=dict)
-    """Open files and directories, with their flags."""
+    _fds: dict[Fd, tuple[int, int]] = attrs.field(init=False, factory=dict)
+    """Open files and directories, with their flags and the pid that opened them."""
     _lost: dict[Fd, int] = attrs.field(init=False, factory=dict)
     """The fds that are not open on the child, with the errno that their callers get. ENOTCONN is retried on use."""
     _reopening: anyio.Lock = attrs.field(init=False, factory=anyio.Lock)
-    _interrupted: set[Fd] = attrs.field(init=False, factory=set)
-    """The directory fds whose offsets are those of an earlier child."""
+    _listings: dict[Fd, tuple[Call, int, Entries]] = attrs.field(init=False, factory=dict)
+    """The caller, offset and reply of each fd's last readdir. The caller may continue after any entry of that page."""
+    _saved: dict[Fd, SavedListing] = attrs.field(init=False, factory=dict)
+    """The directory fds whose offsets are those of an earlier child. They are served from here until they rewind."""
     _write_errors: dict[Fd, OSError] = attrs.field(init=False, factory=dict)
     """The errors of `flush_files`. The application gets each at its next flush or fsync."""
     _locks: FdLocks = attrs.field(init=False, factory=FdLocks)
@@ -136,18 +195,34 @@ class Exchange(Translator):
             return self._lock(*args)
         if name == "flush":
             self._locks.unlocked(args[0].client, args[0].lk_owner, args[1].gfid)
-        elif name in LISTING and args[1] in self._interrupted:
-            if args[3]:
-                raise fail(errno.ENOTCONN, "the volume was reconfigured during the listing")
-            self._interrupted.remove(args[1])
+        elif name in LISTING:
+            call, fd, size, offset = args
+            if offset and fd in self._saved:
+                return ReadyReply(self._saved[fd].page(size, offset))
+            if fd in self._fds:
+                return self._track(self._list(name, call, fd, size, offset))
         elif name == "lookup" and isinstance(args[1], HintedLoc) and not features_of(child).checked_lookup:
             return self._track(lookup_components(child, args[0], args[1].hint))
         answer = getattr(child, name)(*args, **kwargs)
         if name in OPENING:
-            answer = _on_success(answer, partial(self._fds.__setitem__, args[-1], 0 if name == "opendir" else args[2]))
+            flags = 0 if name == "opendir" else args[2]
+            answer = _on_success(answer, partial(self._fds.__setitem__, args[-1], (flags, args[0].pid)))
         elif name in FLUSHING and args[1] in self._write_errors:
             answer = _raise_after(answer, self._write_errors.pop(args[1]))
         return self._track(answer)
+
+    def _list(self, name: str, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
+        def record(page: Entries) -> Entries:
+            if fd in self._fds:
+                self._saved.pop(fd, None)
+                self._listings[fd] = call, offset, page
+            return page
+
+        async def record_later() -> Entries:
+            return record(await answer)
+
+        answer = getattr(self.children[0], name)(call, fd, size, offset)
+        return ReadyReply(record(answer.value)) if isinstance(answer, ReadyReply) else record_later()
 
     def _track(self, answer: Awaitable[R]) -> Awaitable[R]:
         """Count a call as in flight until it has finished. A coroutine is not wrapped, which would slow it down."""
@@ -213,7 +288,9 @@ class Exchange(Translator):
         if self._epoch or self._write_errors or self._lost:
             self._lost.pop(fd, None)
             self._write_errors.pop(fd, None)
-            self._interrupted.discard(fd)
+        if self._listings or self._saved:
+            self._listings.pop(fd, None)
+            self._saved.pop(fd, None)
         if self._lockers:
             self._locks.released(fd)
         self.children[0].release(fd)
@@ -243,7 +320,7 @@ class Exchange(Translator):
         Return the first error that a later attempt may not have. If the child is down or has lost the fd, none helps.
         """
         failed = None
-        for fd, flags in list(self._fds.items()):
+        for fd, (flags, _) in list(self._fds.items()):
             is_locked = bool(self._locks.through(fd))
             if fd in self._lost or (flags & os.O_ACCMODE == os.O_RDONLY and not is_locked):
                 continue
@@ -257,6 +334,32 @@ class Exchange(Translator):
                 if self.child.state is State.UP and error.errno != errno.ESTALE:
                     failed = failed or error
         return failed
+
+    async def save_listings(self) -> bool:
+        """Read the rest of every listing that has begun. Return whether that was done in time.
+
+        A rewind may renumber the entries. So the earlier ones are read last, and kept only if the rest is unchanged.
+        """
+        begun, now = dict(self._listings), self.seams.clock.monotonic
+        deadline = now() + DRAIN_SECONDS
+        for fd, (call, offset, page) in begun.items():
+            rest = SavedListing(offset)
+            rest.add(page)
+            if not await rest.read(self.child, call, fd, deadline):
+                return False
+            self._saved[fd] = rest
+            del self._listings[fd]
+        deadline = now() + REWIND_SECONDS
+        for fd, (call, offset, _) in begun.items():
+            whole = SavedListing()
+            if offset and await whole.read(self.child, call, fd, deadline) and whole.ends_with(self._saved[fd]):
+                self._saved[fd] = whole
+        return True
+
+    def newly_stale(self, lost: Mapping[Fd, int]) -> dict[Fd, int]:
+        """Return the files that worked until `open_files` did not find them, each with the pid that opened it."""
+        stale = (fd for fd, code in lost.items() if code == errno.ESTALE and self._lost.get(fd) != code)
+        return {fd: self._fds[fd][1] for fd in stale if not fd.is_dir}
 
     async def linked_files(self) -> set[Fd]:
         """Return the open files that still have a name, so that they can be reopened."""
@@ -287,10 +390,12 @@ class Exchange(Translator):
         """Reopen an fd by its gfid. Return 0 or the errno."""
         try:
             if fd.is_dir:
-                self._interrupted.add(fd)
+                self._listings.pop(fd, None)
+                self._saved.setdefault(fd, SavedListing())
                 await node.opendir(_own_call(), Loc(fd.gfid), fd)
             else:
-                await node.open(_own_call(), Loc(fd.gfid), self._fds[fd] & ~ONE_TIME_FLAGS, fd)
+                flags, _ = self._fds[fd]
+                await node.open(_own_call(), Loc(fd.gfid), flags & ~ONE_TIME_FLAGS, fd)
         except OSError as error:
             return errno.ESTALE if error.errno == errno.ENOENT else errno_of(error)
         return 0

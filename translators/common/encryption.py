@@ -16,12 +16,13 @@ import re
 import unicodedata
 from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterator
+from functools import partial
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, TypeAlias
 
 import attrs
 
-from volgraph.graph import Buffer
+from volgraph.graph import Buffer, SecretFile
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers import Cipher
@@ -304,6 +305,11 @@ def read_secret(key_file: str | None, passphrase_file: str | None) -> Secret:
         raise OSError(error.errno, f"cannot read the {kind} {path}: {error.strerror}") from None
     except ValueError as error:
         raise OSError(errno.EINVAL, f"cannot use the {kind} {path}: {error}") from None
+
+
+def secret_file(key_file: str | None, passphrase_file: str | None) -> SecretFile[Secret]:
+    """Return the secret of the options `key-file` and `passphrase-file`, without reading it yet."""
+    return SecretFile(key_file or passphrase_file or "", partial(read_secret, key_file, passphrase_file))
 
 
 def secret_problems(key_file: str | None, passphrase_file: str | None) -> list[tuple[str | None, str, str]]:

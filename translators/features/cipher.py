@@ -29,6 +29,7 @@ from volgraph.graph import (
     Features,
     Flock,
     FopKind,
+    HoldsSecrets,
     Loc,
     LockCommand,
     LockType,
@@ -37,6 +38,7 @@ from volgraph.graph import (
     Placed,
     Placement,
     ReadyReply,
+    SecretFile,
     State,
     Xattrs,
     children_first,
@@ -77,7 +79,7 @@ FILE_KEYS_MAX = 1024
 
 
 @attrs.define(eq=False)
-class Cipher(BlockTransform, Diagnosable, Healable, Placed):
+class Cipher(BlockTransform, Diagnosable, Healable, HoldsSecrets, Placed):
     """Encrypt and authenticate file contents with AES-256-GCM. Names, sizes and attributes are not encrypted.
 
         volume encrypted
@@ -105,6 +107,7 @@ class Cipher(BlockTransform, Diagnosable, Healable, Placed):
     authenticated: ClassVar[bool] = True
     is_mirror: ClassVar[bool] = False
 
+    _secret: SecretFile[Secret] = attrs.field(init=False, repr=False)
     _store: _KeyStore = attrs.field(init=False, repr=False)
     _file_key: Callable[[bytes], FileKey] = attrs.field(init=False, repr=False)
     _child_woken: bool = attrs.field(init=False, default=False, repr=False)
@@ -117,6 +120,13 @@ class Cipher(BlockTransform, Diagnosable, Healable, Placed):
     _is_checking: bool = attrs.field(init=False, default=False, repr=False)
     """The child has come up, and the first check of its key has not ended."""
     _refusal: OSError | None = attrs.field(init=False, default=None, repr=False)
+
+    @_secret.default
+    def _unread_secret(self) -> SecretFile[Secret]:
+        return encryption.secret_file(self.key_file, self.passphrase_file)
+
+    def secret_files(self) -> Sequence[SecretFile[Any]]:
+        return [self._secret]
 
     def placement(self) -> Placement:
         return Placement(breaks={Assumption.PLAINTEXT}, reserves={RECORD_PATH})
@@ -153,7 +163,7 @@ class Cipher(BlockTransform, Diagnosable, Healable, Placed):
 
     async def start(self) -> None:
         """Read the secret, and check it against the child before any node above starts."""
-        self._store = _KeyStore(self, encryption.read_secret(self.key_file, self.passphrase_file))
+        self._store = _KeyStore(self, await self._secret.get(self.seams.blocking))
         self._file_key = lru_cache(FILE_KEYS_MAX)(lambda header: self._key.file_key(header))
         below = children_first(self.child)
         if any(parent is not self and parent not in below for node in below for parent in node.parents):

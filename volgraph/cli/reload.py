@@ -27,8 +27,9 @@ log = logging.getLogger("volgraph")
 
 ABOUT = (
     "Each process reads its spec again, with the options that it was started with. Applications wait for a moment,"
-    " and keep their open files and locks. A spec that cannot start is refused: the old one stays in use, and the"
-    " exit status is 1. A process without a controlling terminal also reloads on SIGHUP."
+    " and keep their locks, listings and open files, except files that have been unlinked. A spec that cannot start,"
+    " or that describes another volume, is refused: the old one stays in use, and the exit status is 1. A process"
+    " without a controlling terminal also reloads on SIGHUP."
 )
 
 
@@ -36,6 +37,12 @@ def register(commands: Any) -> None:
     parser = add_command(commands, "reload", ABOUT)
     parser.add_argument(
         "spec", metavar="SPEC|DIR", help="a spec, for all processes on this machine that run it, or a mount point"
+    )
+    parser.add_argument(
+        "--anyway",
+        action="store_true",
+        help="accept a spec that drops or bypasses a mirror or a pool, or adds or drops a content transform such as"
+        " a cipher; files may become unreadable or lose their replicas",
     )
     parser.set_defaults(run=lambda args: run(reload, args))
 
@@ -46,12 +53,12 @@ async def reload(args: argparse.Namespace) -> int:
     runners = runners_of(args.spec)
     if not runners:
         raise _nothing_to_reload(args.spec)
-    return max([await _reload(runner) for runner in runners])
+    return max([await _reload(runner, args.anyway) for runner in runners])
 
 
-async def _reload(runner: Runner) -> int:
+async def _reload(runner: Runner, anyway: bool) -> int:
     try:
-        reply = await runner.ask("reload")
+        reply = await runner.ask("reload", anyway=anyway)
     except OSError as error:
         complain(error)
         return 1

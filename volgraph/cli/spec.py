@@ -4,24 +4,19 @@ from __future__ import annotations
 
 import argparse
 import inspect
-import os
-import shlex
-import stat
 import sys
 import textwrap
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any, NamedTuple
 
-from volgraph.graph import Graph, Option, Translator, Types, children_first, options_of, render
-from volgraph.graph.admin import Listening, LocalDisk, find_all
+from volgraph.graph import Graph, Option, Translator, Types, options_of, render
+from volgraph.graph.admin import LocalDisk, find_all
 from volgraph.graph.options import nearest
 from volgraph.graph.redaction import secret_options
-from volgraph.graph.registry import also_declared, is_overridden
 from volgraph.graph.status.text import advice, remedies_of
 from volgraph.volspec import Spec, SpecError
 
-from ..vfs.bricks import bricks_of, overlaps, same_exports
+from ..vfs.bricks import bricks_of, overlaps
 from .common import (
     UsageError,
     add_command,
@@ -39,7 +34,6 @@ from .pages import default_of, facts_of, page, summary_of
 
 FORMATS = ("tree", "mermaid", "dot", "json", "vol", "yaml")
 SPEC_HELP = "a spec file, or gluster://HOST[:PORT]/ID"
-SECRET_FILES = ("key-file", "passphrase-file", "credentials-file")
 HAS_PASSWORD = "this spec contains a password: make it readable only by you (chmod 600 FILE)"
 
 
@@ -72,6 +66,8 @@ def register(commands: Any) -> None:
 
 
 async def check(args: argparse.Namespace) -> int:
+    from ..spec_checks import spec_warnings
+
     status = 0
     for spec in args.specs:
         try:
@@ -84,13 +80,7 @@ async def check(args: argparse.Namespace) -> int:
             complain(error)
             status = 1
             continue
-        for warning in [
-            *graph.warnings,
-            *_name_clashes(graph),
-            *dict.fromkeys(_exposed_secrets(graph.top)),
-            *same_exports(graph),
-            *await _unknown_hosts(graph),
-        ]:
+        for warning in await spec_warnings(graph):
             print(f"{spec}: warning: {warning}", file=sys.stderr)
         if unusable := list(_unusable_bricks(graph)):
             print(_located(await read(args, spec), unusable), file=sys.stderr)
@@ -99,25 +89,6 @@ async def check(args: argparse.Namespace) -> int:
         count = len(graph.nodes)
         print(f"{spec}: ok, {count} volume{'' if count == 1 else 's'}, top {graph.top.name}")
     return status
-
-
-async def _unknown_hosts(graph: Graph) -> list[str]:
-    servers = find_all(graph.nodes, Listening).items()
-    return [f"volume {node.name}: {warning}" for node, server in servers for warning in await server.resolve_hosts()]
-
-
-def _exposed_secrets(top: Translator) -> Iterator[str]:
-    """Warn of world-readable secrets, also in volumes that an option names, such as an off-site target."""
-    for node in children_first(top):
-        for option in options_of(type(node)):
-            value = getattr(node, option.field)
-            if isinstance(value, Translator):
-                yield from _exposed_secrets(value)
-            elif option.key in SECRET_FILES and isinstance(value, str):
-                with suppress(OSError):  # the spec may be meant for another machine or user
-                    if os.stat(value).st_mode & stat.S_IROTH:
-                        fix = shlex.join(("chmod", "o-rwx", value))
-                        yield f"volume {node.name}: the {option.key} is world-readable; run: {fix}"
 
 
 class UnusableBrick(NamedTuple):
@@ -148,15 +119,6 @@ def _located(spec: Spec, bricks: list[UnusableBrick]) -> SpecError:
         word = next((option.value for option in volume.options if option.key.text == "directory"), volume.name)
         problems.append(spec.problem(f"the directory {word} {fact}", word.position, name, hint))
     return SpecError(problems)
-
-
-def _name_clashes(graph: Graph) -> Iterator[str]:
-    for name in sorted({node.type_name for node in graph.nodes}):
-        for reference in also_declared(name):
-            if is_overridden(name):
-                yield f"{name} is {reference} of an installed package, not the built-in type of that name"
-            else:
-                yield f"the built-in type {name} hides {reference} of an installed package: rename that type"
 
 
 async def show(args: argparse.Namespace) -> int:

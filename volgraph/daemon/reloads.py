@@ -147,11 +147,11 @@ class Reloader:
         name = str(request["name"])
         words = SpecWords(name, () if request["is_mount"] else tuple(graph.options.spec_options))
         if request["request"] == "reload":
-            outcome = await self.reload(words)
+            outcome = await self.reload(words, request.get("anyway") is True)
             with suppress(OSError):
                 if outcome["reloaded"]:
                     findings = judge(await self._status(), words).findings  # every start briefly looks for heals
-                    outcome["lines"] = list(lines(*(each for each in findings if each.code != Code.HEALING)))
+                    outcome["lines"] += lines(*(each for each in findings if each.code != Code.HEALING))
             return outcome
         is_other_volume = request["options"] not in ([], list(graph.options.spec_options))
         if is_other_volume or (problem := await self._edit(name)) is None:
@@ -164,21 +164,26 @@ class Reloader:
         async with self._graph.stable():
             return await admin_of(self._graph).status()
 
-    async def reload(self, words: SpecWords | None = None) -> dict[str, Any]:
+    async def reload(self, words: SpecWords | None = None, anyway: bool = False) -> dict[str, Any]:
         """Apply the spec's file, and log the outcome. Return it as the reply to a request."""
         source = self._origin.source
         words = words or SpecWords(source)
+        warnings = list[str]()
+
+        def warn(text: str) -> None:
+            warnings.append(f"warning: {text}")
+
         try:
-            changed = await self._graph.reconfigure(await self._origin.read(source))
+            changed = await self._graph.reconfigure(await self._origin.read(source), anyway=anyway, warn=warn)
         except Exception as error:
             why = _explained(error, words)
             is_bug = not isinstance(error, OSError | SpecError)
             log.warning("%s is refused, and the old spec stays in use:\n%s", source, "\n".join(why), exc_info=is_bug)
-            return {"reloaded": False, "refused": True, "lines": why}
+            return {"reloaded": False, "refused": True, "lines": [*why, *warnings]}
         log.warning("%s is reloaded" if changed else "%s is unchanged", source)
         if self._server is not None:
             await self.listen()  # a symlink may lead to another file now
-        return {"reloaded": changed, "refused": False, "lines": []}
+        return {"reloaded": changed, "refused": False, "lines": warnings}
 
     async def log_edit(self) -> None:
         """Warn if the spec's file has changed since it was read, as while a keeper waited for the bricks."""
@@ -223,7 +228,7 @@ class Runner:
     """The spec or mount point by which it was found."""
     is_mount: bool
 
-    async def ask(self, request: str, options: Sequence[str] = ()) -> Any:
+    async def ask(self, request: str, options: Sequence[str] = (), anyway: bool = False) -> Any:
         """Send a request and return the reply. Raise EACCES, EPROTO or a connection error.
 
         Root may reload any user's process, but takes a spec or a status only from its own.
@@ -239,7 +244,7 @@ class Runner:
                     errno.EACCES, f"another user runs pid {self.pid}", Remedy("run this command as that user")
                 )
             message = {"request": request, "name": self.name, "is_mount": self.is_mount, "options": options}
-            writer.write(json.dumps(message).encode() + b"\n")
+            writer.write(json.dumps({**message, "anyway": anyway}).encode() + b"\n")
             try:
                 return json.loads(await reader.readline())
             except (ValueError, RecursionError):

@@ -42,13 +42,14 @@ from volgraph.graph import (
 )
 from volgraph.graph.admin import Attached, DiskBusy
 from volgraph.graph.errors import ReplicasDiffer
-from volgraph.graph.graph import exported_volume
+from volgraph.graph.graph import Warn, exported_volume
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Problem, Remedy, refusal
 from volgraph.graph.status.text import lines
 from volgraph.translators.common.mountpoints import diagnose_missing
 from volgraph.translators.protocol import Calls, Client, Reader
 from volgraph.volspec import Spec, SpecError
+from volgraph.volspec.errors import printable
 
 from ..text import spec_words
 from ..vfs.bricks import bricks_of, why_unresponsive
@@ -468,18 +469,28 @@ class AttachedGraph(Graph):
     def is_reloadable(self) -> bool:
         return self.reloadable_class is not None
 
-    async def reconfigure(self, spec: Spec, top: str | None = None) -> bool:
+    async def reconfigure(
+        self, spec: Spec, top: str | None = None, *, anyway: bool = False, warn: Warn | None = None
+    ) -> bool:
         if not self.is_reloadable or self.origin is None:
             return await super().reconfigure(spec, top)
         if self.origin.has(spec):
             return False
         if self.top.why_read_only:
             raise refusal(errno.EROFS, self.top.why_read_only)
-        new = self.origin.link(spec, top)
+        new = await self.seams.blocking.run(self.origin.link, spec, top)  # it may stat a file in our own mount
         for check in self.reload_checks:
             await check(new)
-        request = {"text": spec.to_vol(), "folder": spec.folder, "top": exported_volume(new.top).name}
-        await self.top.client.ask("reconfigure", request)
+
+        def report(warning: object) -> None:
+            log.warning("%s", printable(str(warning)))
+            if warn is not None:
+                warn(str(warning))
+
+        request: dict[str, Any] = {"text": spec.to_vol(), "folder": spec.folder, "top": exported_volume(new.top).name}
+        if anyway:  # an owner of an earlier release does not know the argument
+            request["anyway"] = True
+        await self.top.client.ask("reconfigure", request, report)
         self._adopt(spec, new)
         return True
 
@@ -493,7 +504,7 @@ class AttachedGraph(Graph):
         with suppress(OSError, SpecError):
             if (origin := self.origin) is not None:
                 spec = await origin.read(origin.source or origin.spec)
-                new = origin.link(spec, None)
+                new = await self.seams.blocking.run(origin.link, spec, None)
                 ours = described(exported_volume(new.top))
                 if ours[-1]["name"] == self.top.name and not difference(ours, self.top.client.description):
                     self._adopt(spec, new)

@@ -18,7 +18,7 @@ from typing import Any
 from volgraph.graph import State
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Finding, Handover, MigrationReport, Remaining, Unmoved, find_all
-from volgraph.graph.graph import exported_volume
+from volgraph.graph.graph import Warn, exported_volume
 from volgraph.graph.status import Code, Problem, Remedy, one_line
 from volgraph.graph.status.diagnosis import absences, quarantines
 from volgraph.graph.status.probe import query
@@ -172,11 +172,13 @@ async def _make_way(admin: LocalAdmin) -> None:
     make_way(admin.graph)
 
 
-async def _reconfigure(admin: LocalAdmin, text: str, folder: str | None, top: str) -> bool:
+async def _reconfigure(
+    admin: LocalAdmin, text: str, folder: str | None, top: str, progress: Warn, anyway: bool = False
+) -> bool:
     try:
         spec = parse(text.encode(errors="surrogateescape"), spec_file(admin.graph) or "<reload>")
         spec.folder = folder
-        return await admin.graph.reconfigure(spec, top)
+        return await admin.graph.reconfigure(spec, top, anyway=anyway is True, warn=progress)
     except SpecError as error:  # the client has linked it, but may have other plugins
         why = error.problems[0].message
         raise OSError(errno.EINVAL, f"the owner of the bricks cannot use the spec: {why}") from None
@@ -212,7 +214,7 @@ REQUESTS: Mapping[str, Request] = {
     "drain": Request(LocalAdmin.drain, MIGRATION, MIGRATION_STEP, 0.5),
     "undo_drain": Request(LocalAdmin.undo_drain),
     "balance": Request(LocalAdmin.balance, MIGRATION, MIGRATION_STEP, 0.5),
-    "reconfigure": Request(_reconfigure, Codec(decode=bool), reloads=True),
+    "reconfigure": Request(_reconfigure, Codec(decode=bool), PLAIN, reloads=True),
     # attaching and failover
     "volume": Request(_fingerprint),
     "missing": Request(_absences, Codec(_problems_as_json, _problems_from_json, _sentences)),

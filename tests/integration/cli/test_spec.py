@@ -162,7 +162,7 @@ def test_a_spec_that_is_shown_with_a_password_comes_with_a_warning(run: Runner, 
 
 
 def test_check_finds_certificates_that_are_not_there(run: Runner, tmp_path: Path) -> None:
-    (tmp_path / "client.pem").write_text("")
+    (tmp_path / "client.pem").touch(0o600)
     given = {"own-cert": "client.pem", "private-key": "client.pem", "ca-list": "authorty.pem"}
     options = "".join(f"  option transport.socket.ssl-{key} {tmp_path}/{file}\n" for key, file in given.items())
     (tmp_path / "c.vol").write_text(

@@ -3,6 +3,7 @@
 import errno
 import fcntl
 import os
+from contextlib import nullcontext
 from pathlib import Path
 
 import anyio
@@ -69,7 +70,7 @@ async def test_writers_continue_through_accepted_and_refused_specs(spec, tmp_pat
             for text in (OPTION, on_top("features/locks"), SPEC, OPTION):
                 await until(lambda before=count: count > before)
                 await vol.reconfigure(text)
-                assert await errno_of(vol.reconfigure(NOWHERE)) == errno.ENOTCONN
+                assert await errno_of(vol.reconfigure(NOWHERE, anyway=True)) == errno.ENOTCONN
             done = True
         assert vol.graph.top.read_subvolume == "b"
         assert (await vol.pending()).clean
@@ -133,27 +134,20 @@ async def test_a_file_that_was_made_read_only_stays_writable_and_is_not_truncate
         assert await vol.read_bytes("/moved") == b"one two"
 
 
-async def test_an_unlinked_file_is_stale(spec):
-    async with volgraph.open(spec, reloadable=True) as vol:
-        file = await vol.open("/gone", "w")
-        await vol.unlink("/gone")
-        await vol.reconfigure(OPTION)
-        assert await errno_of(file.write(b"x")) == errno.ESTALE
-        assert await errno_of(file.close()) == errno.ESTALE
-
-
-async def test_a_listing_ends_but_its_directory_stays_open(spec):
-    async with volgraph.open(spec, reloadable=True) as vol:
-        await vol.write_bytes("/file", b"")
-        front, fd = vol.graph.front, Fd(ROOT_GFID, is_dir=True)
-        await front.opendir(Call(), ROOT_LOC, fd)
-        offset = (await front.readdir(Call(), fd, 4096, 0)).entries[-1].offset
-        await vol.reconfigure(OPTION)
-        with pytest.raises(OSError, match="listing"):
-            await front.readdir(Call(), fd, 4096, offset)
-        await front.fsyncdir(Call(), fd)
-        assert b"file" in [each.name for each in (await front.readdir(Call(), fd, 4096, 0)).entries]
-        front.release(fd)
+@pytest.mark.parametrize("text", [OPTION, NOWHERE], ids=["applied", "rolled-back"])
+async def test_each_unlinked_open_file_is_reported_once(spec, text, caplog):
+    async with volgraph.open(spec, reloadable=True) as vol, vol.open("/kept", "w"):
+        files = [await vol.open(path, "w") for path in ("/one", "/two")]
+        inodes = [(await vol.stat(path)).st_ino for path in ("/kept", "/one", "/two")]
+        await vol.unlink("/one")
+        await vol.unlink("/two")
+        with pytest.raises(OSError) if text is NOWHERE else nullcontext():
+            await vol.reconfigure(text, anyway=True)
+        await vol.reconfigure(on_top("features/locks"))
+        assert [caplog.text.count(str(inode)) for inode in inodes] == [0, 1, 1]
+        for file in files:
+            assert await errno_of(file.write(b"x")) == errno.ESTALE
+            assert await errno_of(file.close()) == errno.ESTALE
 
 
 async def test_memory_and_volumes_that_are_not_reloadable_refuse(spec):
@@ -182,7 +176,7 @@ async def test_a_spec_of_other_directories_is_refused_while_a_file_is_open(spec,
     for name in "ab":
         (tmp_path / "missing" / name).mkdir(parents=True)
     async with volgraph.open(spec, reloadable=True) as vol, vol.open("/file", "w") as file:
-        assert await errno_of(vol.reconfigure(NOWHERE)) == errno.ESTALE
+        assert await errno_of(vol.reconfigure(NOWHERE, anyway=True)) == errno.ESTALE
         await file.write(b"still here")
     assert (tmp_path / "a/file").read_bytes() == b"still here"
 
@@ -223,6 +217,8 @@ async def test_the_last_good_replica_cannot_be_removed(spec, is_online):
         if is_online:
             await vol.reconfigure(both.replace("subvolumes", "option read-subvolume b\n subvolumes"))
         assert await errno_of(vol.reconfigure(only_b)) == errno.EBUSY
+        renamed = only_b.replace("volume b", "volume x").replace("subvolumes b", "subvolumes x")
+        assert await errno_of(vol.reconfigure(renamed, anyway=True)) == errno.EBUSY
         await vol.reconfigure(OPTION)
         await vol.heal()
         await vol.reconfigure(only_b)
@@ -313,6 +309,67 @@ async def test_a_file_stays_open_through_a_translator_with_state(stack, spec, tm
             await file.write(b"two")
             assert await file.pread(100, 0) == b"one two"
         assert await vol.read_bytes("/file") == b"one two"
+
+
+async def listed_from(front, fd, offset):
+    entries = []
+    while page := (await front.readdirp(Call(), fd, 1024, offset)).entries:
+        entries += page
+        offset = page[-1].offset
+    return [entry.name for entry in entries]
+
+
+LISTED = {"mirror": SPEC, "unify": POOL, "distribute": SPEC.replace("cluster/afr", "cluster/distribute")}
+
+
+@pytest.mark.parametrize("stack", LISTED)
+@pytest.mark.parametrize(("pages", "removes"), [(1, True), (3, True), (3, False)])
+async def test_listing_continues_through_two_reloads(stack, pages, removes, spec, tmp_path):
+    (tmp_path / "c").mkdir()
+    names = [b"file-%02d" % number for number in range(40)]
+    async with volgraph.open(saved(LISTED[stack]), reloadable=True) as vol:
+        for name in names:
+            await vol.write_bytes(name.decode(), b"")
+        front, fd, seen = vol.graph.front, Fd(ROOT_GFID, is_dir=True), []
+        await front.opendir(Call(), ROOT_LOC, fd)
+        for _ in range(pages):  # like the kernel, use only part of each page
+            seen += (await front.readdirp(Call(), fd, 1024, seen[-1].offset if seen else 0)).entries[:2]
+        for entry in seen if removes else ():
+            await vol.unlink(entry.name.decode())
+
+        await vol.reconfigure(LISTED[stack].replace("directory a", "directory a\n option reserve 0"))
+        await vol.reconfigure(LISTED[stack])
+
+        order = [entry.name for entry in seen] + await listed_from(front, fd, seen[-1].offset)
+        assert sorted(order) == names
+        if not removes:
+            assert await listed_from(front, fd, seen[0].offset) == order[1:]
+        await front.fsyncdir(Call(), fd)
+        await vol.write_bytes("/new", b"")
+        assert b"new" in await listed_from(front, fd, 0)
+        front.release(fd)
+
+
+@attrs.define(eq=False)
+class FirstPageOnly(Translator):
+    async def readdir(self, call, fd, size, offset):
+        if offset:
+            raise fail(errno.EIO)
+        return attrs.evolve(await self.child.readdir(call, fd, size, offset), end=False)
+
+
+async def test_listing_that_cannot_be_saved_is_not_cut_short_silently(spec, monkeypatch):
+    async with volgraph.open(saved(on_top("test/page")), types={"test/page": FirstPageOnly}, reloadable=True) as vol:
+        await vol.write_bytes("/file", b"")
+        front, fd = vol.graph.front, Fd(ROOT_GFID, is_dir=True)
+        await front.opendir(Call(), ROOT_LOC, fd)
+        (entry,) = (await front.readdir(Call(), fd, 4096, 0)).entries
+        with monkeypatch.context() as patch:
+            patch.setattr(exchange, "DRAIN_SECONDS", 0)
+            assert await errno_of(vol.reconfigure(SPEC)) == errno.EBUSY
+        await vol.reconfigure(SPEC)
+        assert await errno_of(listed_from(front, fd, entry.offset)) == errno.EIO
+        front.release(fd)
 
 
 async def test_a_wrong_key_is_refused(spec):
@@ -446,7 +503,7 @@ async def test_a_client_of_a_served_mirror_keeps_its_connection_file_and_lock(sp
         client = CLIENT.format(port=server.graph.top.port, export="mirror")
         async with volgraph.open(client) as vol, vol.open("/file", "w") as file, file.lock():
             await file.write(b"one ")
-            assert await errno_of(server.reconfigure(NOWHERE + served)) == errno.ENOTCONN
+            assert await errno_of(server.reconfigure(NOWHERE + served, anyway=True)) == errno.ENOTCONN
             await server.reconfigure(OPTION + served)
             await file.write(b"two")
             assert server.graph.top.accepted == 1
@@ -454,6 +511,33 @@ async def test_a_client_of_a_served_mirror_keeps_its_connection_file_and_lock(sp
             async with volgraph.open(client) as other, other.open("/file", "r+") as same:
                 assert await same.read() == b"one two"
                 assert await errno_of(take(same, wait=False)) == errno.EAGAIN
+
+
+@pytest.mark.parametrize("is_served", [False, True])
+@pytest.mark.parametrize("cure", ["retry", "reload"])
+async def test_volume_is_offline_while_neither_spec_starts(is_served, cure, spec, monkeypatch):
+    async def on_start():
+        if is_broken:
+            raise fail(errno.EIO)
+
+    is_broken = False
+    monkeypatch.setattr(Hook, "on_start", on_start, raising=False)
+    monkeypatch.setattr(reloading, "RETRY_SECONDS", 0.05 if cure == "retry" else 3600)
+    text = on_top("test/hook") + (SERVER.format(export="top") if is_served else "")
+    async with volgraph.open(saved(text), types={"test/hook": Hook}, reloadable=True) as owner:
+        client = volgraph.open(CLIENT.format(port=owner.graph.top.port, export="top")) if is_served else None
+        async with client or nullcontext(owner) as vol, vol.open("/file", "w+") as file:
+            await file.write(b"DATA")
+            is_broken = True
+            assert await errno_of(owner.reconfigure(text.replace(SPEC, OPTION))) == errno.EIO
+            assert await errno_of(file.pread(4, 0)) == errno.ENOTCONN
+            assert not (await owner.probe()).is_up
+            is_broken = False
+            if cure == "reload":
+                await owner.reconfigure(text)
+            assert await owner.graph.up(60)
+            assert await vol.graph.up(60)
+            assert await file.pread(4, 0) == b"DATA"
 
 
 async def test_a_servers_own_options_change_without_a_restart(spec):

@@ -13,7 +13,16 @@ import pytest
 
 import volgraph
 from tests.support.docs import code_blocks
-from tests.support.reloading import RECIPES, Writer, edit, follow_recipe, service, write_photos_spec
+from tests.support.reloading import (
+    BYPASS,
+    RECIPES,
+    Writer,
+    edit,
+    exec_reload,
+    follow_recipe,
+    service,
+    write_photos_spec,
+)
 from tests.support.sharing.scene import STRANGER, program
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.command import main
@@ -59,12 +68,38 @@ def test_a_refused_spec_leaves_the_old_one_running(spec, tmp_path, capfd):
         with vol.open("/log", "a") as log, Writer(log.write) as writer:
             for bad in ("volume", good.replace("/photos", "/typo")):
                 spec.write_text(bad)
-                assert main(["reload", "photos.vol"]) == 1
+                assert main(["reload", "--anyway", "photos.vol"]) == 1
                 assert findings(capfd, spec) == ["spec-edited"]
                 writer.advance()
         spec.write_text(good + "# a comment\n")
         assert findings(capfd, spec) == []
     assert (tmp_path / "b/photos/log").read_bytes() == writer.data
+
+
+@pytest.mark.parametrize("command", ["keep", "serve"])
+def test_bypassing_the_mirror_needs_anyway_and_prints_warnings(command, spec, tmp_path, capfd):
+    server = "volume s\n type protocol/server\n option listen-port 0\n subvolumes {}\nend-volume\n"
+    mirror, top = spec.read_text(), server if command == "serve" else ""
+    spec.write_text(mirror + top.format("mirror"))
+    with service(command, "photos.vol", cwd=tmp_path) as process:
+        spec.write_text(mirror + BYPASS + top.format("top"))
+        process.send_signal(signal.SIGHUP)
+        wait_until(lambda: "is refused" in process.log.read_text())
+        assert exec_reload("volgraph-keep@.service", {"/etc/volgraph/%i.vol": spec}) == 1
+        assert "warning: volume mirror" in capfd.readouterr().err
+        assert "spec-edited" in findings(capfd, spec)
+        assert main(["reload", "--anyway", "photos.vol"]) == 0
+        assert "warning: volume mirror" in capfd.readouterr().out
+
+
+def test_attached_process_gets_the_owners_refusal_and_warnings(spec, tmp_path, caplog):
+    with service("keep", "photos.vol", cwd=tmp_path), volgraph.open_sync(spec, reloadable=True) as vol:
+        with pytest.raises(OSError) as caught:
+            vol.reconfigure(spec.read_text() + BYPASS)
+        assert caught.value.errno == errno.EINVAL
+        assert "volume mirror" in caplog.text
+        vol.reconfigure(spec.read_text() + BYPASS, anyway=True)
+        assert vol.probe().name == "top"
 
 
 def test_a_spec_with_parameters_behind_a_relative_symlink(spec, tmp_path, capfd):
@@ -89,7 +124,7 @@ def test_an_attached_process_reloads_the_owner_and_its_successor_has_the_new_spe
     with service("keep", "photos.vol", cwd=tmp_path) as keeper, program(str(spec)) as bystander:
         with volgraph.open_sync(spec, reloadable=True) as vol:
             with pytest.raises(OSError, match="not up"):
-                vol.reconfigure(spec.read_text().replace("/photos", "/typo"))
+                vol.reconfigure(spec.read_text().replace("/photos", "/typo"), anyway=True)
             spec.write_text(f"{spec.read_text()}volume top\n type features/locks\n subvolumes mirror\nend-volume\n")
             vol.reconfigure()
         assert bystander.tell("vol.probe().name") == "top"

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import attrs
 
-from volgraph.graph import ReplyFuture, Translator, fail
+from volgraph.graph import ReplyFuture, SecretFile, Translator, fail
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Code, Remedy, refusal
 
@@ -303,7 +303,9 @@ class _Pipe:
 class BucketTarget(Target):
     concurrency = 16
 
-    def __init__(self, settings: BucketSettings, owner: Translator) -> None:
+    def __init__(self, settings: BucketSettings, owner: Translator, file: SecretFile[dict[str, str]] | None) -> None:
+        """`file` holds the credentials. Without one they come from the environment."""
+        self._file = file
         self._settings, self._tasks, self._clock = settings, owner.tasks, owner.seams.clock
         self._threads = owner.seams.blocking.alone(THREADS)
         self._credentials: dict[str, str] | None = None
@@ -320,7 +322,7 @@ class BucketTarget(Target):
 
     async def _connect(self) -> None:
         """Read the credentials, which may have been replaced."""
-        credentials = await self._threads.run(self._settings.credentials)  # the file may be in our own mount
+        credentials = await self._file.refresh(self._threads) if self._file else self._settings.credentials()
         if credentials != self._credentials:
             self._stores = await self._open(credentials, self._checksums or {})
             self._credentials = credentials

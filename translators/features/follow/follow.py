@@ -6,9 +6,8 @@ import json
 import math
 import re
 from collections.abc import Iterator, Sequence
-from functools import partial
 from importlib.util import find_spec
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 import attrs
 
@@ -21,9 +20,11 @@ from volgraph.graph import (
     ChildUp,
     Event,
     Features,
+    HoldsSecrets,
     ObjectsChanged,
     Placed,
     Placement,
+    SecretFile,
     Translator,
     children_first,
     option,
@@ -35,7 +36,7 @@ from volgraph.graph.placement import misplaced_nodes, placement_of
 from volgraph.graph.render import options_set
 from volgraph.graph.status import Problem, one_line
 from volgraph.graph.translator import FopTable
-from volgraph.translators.common.encryption import read_secret, secret_problems
+from volgraph.translators.common.encryption import Secret, secret_file, secret_problems
 
 from .bucket import PREFIX_BYTES_MAX, URL, BucketSettings, BucketTarget
 from .changes import Changes
@@ -71,7 +72,7 @@ def _retention(value: str) -> float:
 
 
 @attrs.define(eq=False)
-class Follow(Translator, Placed):
+class Follow(Translator, HoldsSecrets, Placed):
     """Keep a one-way, asynchronous copy of the volume on another server or in a bucket. No caller waits for it.
 
         volume offsite
@@ -137,10 +138,19 @@ class Follow(Translator, Placed):
     )
 
     _changes: Changes = attrs.field(init=False, repr=False)
+    _key: SecretFile[Secret] | None = attrs.field(init=False, default=None, repr=False)
+    _credentials: SecretFile[dict[str, str]] | None = attrs.field(init=False, default=None, repr=False)
     _follower: Follower | None = attrs.field(init=False, default=None, repr=False)
 
     def __attrs_post_init__(self) -> None:
         self._changes = Changes(lambda: self.seams.clock)
+        if self.key_file or self.passphrase_file:
+            self._key = secret_file(self.key_file, self.passphrase_file)
+        if self.url and self.credentials_file:
+            self._credentials = SecretFile(self.credentials_file, self._bucket().credentials)
+
+    def secret_files(self) -> Sequence[SecretFile[Any]]:
+        return [each for each in (self._key, self._credentials) if each is not None]
 
     # --- validation ---------------------------------------------------------------------------------------------------
 
@@ -207,20 +217,19 @@ class Follow(Translator, Placed):
         """Return the target. This does no I/O."""
         if self.target is not None:
             return VolumeTarget(self.target, self)
+        return BucketTarget(self._bucket(), self, self._credentials)
+
+    def _bucket(self) -> BucketSettings:
         assert self.url is not None
-        settings = BucketSettings(
-            self.url, self.endpoint, self.region, self.credentials_file, self.instance_credentials
-        )
-        return BucketTarget(settings, self)
+        return BucketSettings(self.url, self.endpoint, self.region, self.credentials_file, self.instance_credentials)
 
     def _settings(self) -> Settings:
         nodes = [] if self.target is None else children_first(self.target)
-        is_encrypted = self.key_file or self.passphrase_file
         return Settings(
             location=self.url or nodes[-1].name,
             identity=json.dumps([self.url, self.endpoint, *map(options_set, nodes)]),
-            scope=json.dumps([self.exclude, bool(is_encrypted)]),
-            read_secret=partial(read_secret, self.key_file, self.passphrase_file) if is_encrypted else None,
+            scope=json.dumps([self.exclude, self._key is not None]),
+            secret=self._key,
             exclude=self.exclude,
             delay=self.delay,
             keep=self.keep,

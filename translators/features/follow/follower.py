@@ -6,7 +6,7 @@ import errno
 import hashlib
 import logging
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from itertools import islice
 from typing import NamedTuple
@@ -23,6 +23,7 @@ from volgraph.graph import (
     LockType,
     ObjectsChanged,
     ReplyFuture,
+    SecretFile,
     State,
     Translator,
     children_first,
@@ -71,7 +72,7 @@ class Settings:
     """Differs between targets, even if the spec gives them the same name."""
     scope: str
     """Differs if the same volume needs other objects on the target."""
-    read_secret: Callable[[], Secret] | None
+    secret: SecretFile[Secret] | None
     exclude: Sequence[str]
     delay: float
     max_lag: float
@@ -129,7 +130,7 @@ class Follower(Following, Diagnosable):
 
     def _store(self, catalog: Catalog) -> Store:
         settings, keep_ns = self._settings, int(min(self._settings.keep * 1e9, TIME_MAX))
-        return Store(self._target, settings.location, catalog, self._node.seams, settings.read_secret, keep_ns)
+        return Store(self._target, settings.location, catalog, self._node.seams, settings.secret, keep_ns)
 
     def close(self) -> None:
         self._target.close()

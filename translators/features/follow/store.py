@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 import anyio
 import attrs
 
-from volgraph.graph import Seams
+from volgraph.graph import Seams, SecretFile
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import SPEC, Code, Remedy, refusal
 from volgraph.graph.types import NAME_BYTES_MAX
@@ -256,7 +256,7 @@ class Store:
     location: str
     catalog: Catalog
     seams: Seams
-    read_secret: Callable[[], Secret] | None
+    secret: SecretFile[Secret] | None
     """None for a target without encryption."""
     keep_ns: int = 0
 
@@ -303,7 +303,7 @@ class Store:
                 self._key_record, self.key = key_record, None
         elif not self._meta:
             self.damage = {}
-        elif self.read_secret is not None:
+        elif self.secret is not None:
             raise self._misconfigured(f"has no usable key record in {OWNER}: {self.damage[OWNER]}")
         else:
             self.owner = NO_OWNER
@@ -321,19 +321,19 @@ class Store:
 
     async def unlock(self) -> None:
         """Get the key of an encrypted target. Raise an error unless the spec and the target agree."""
-        if self._key_record and self.read_secret is None:
+        if self._key_record and self.secret is None:
             raise self._misconfigured("is encrypted", Remedy("add its key-file or passphrase-file to the spec"))
-        if self.read_secret is not None and not self._key_record:
+        if self.secret is not None and not self._key_record:
             raise self._misconfigured("is not encrypted", Remedy("to encrypt the copy, name an empty target"))
-        if self.read_secret is not None and self.key is None:
+        if self.secret is not None and self.key is None:
             self.key = await self._with_secret(lambda secret: secret.unlock(bytes.fromhex(self._key_record)))
 
     async def _with_secret(self, use: Callable[[Secret], Any]) -> Any:
-        read_secret = self.read_secret  # on a thread, because the file may be in a mount of this volume
-        assert read_secret is not None
+        assert self.secret is not None
         try:
-            return await self.seams.blocking.run(lambda: use(read_secret()))
+            return await self.seams.blocking.run(use, await self.secret.get(self.seams.blocking))
         except OSError as error:
+            self.secret.forget()
             raise refusal(error.errno or errno.EIO, reason_of(error), cause=Code.MISCONFIGURED) from None
 
     def _misconfigured(self, fact: str, *remedies: Remedy) -> OSError:
@@ -357,7 +357,7 @@ class Store:
 
     async def claim(self, owner: str) -> None:
         """Write the owner record of an empty target."""
-        self.key, record = await self._with_secret(Secret.new_record) if self.read_secret else (None, b"")
+        self.key, record = await self._with_secret(Secret.new_record) if self.secret else (None, b"")
         self._key_record = record.hex()
         try:
             await self._create_both(OWNER, self._owner_record(owner))

@@ -8,6 +8,7 @@ import math
 import os
 import re
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
 import anyio
@@ -28,6 +29,7 @@ from volgraph.graph import (
     Event,
     Fd,
     Gfid,
+    HoldsSecrets,
     Loc,
     LockCommand,
     LookedUp,
@@ -40,6 +42,7 @@ from volgraph.graph import (
     ProtocolError,
     ReadyReply,
     ReplyFuture,
+    SecretFile,
     State,
     Translator,
     Volfile,
@@ -129,7 +132,7 @@ OF_CLUSTER = re.compile(r"([A-Za-z0-9_-]+)-client-[0-9]+")
 
 
 @attrs.define(eq=False, repr=False)
-class Client(Translator, Remote, Outlined, Diagnosable, LockKeeper):
+class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper):
     """A volume that another process serves over the GlusterFS 4.x protocol.
 
         volume far
@@ -223,6 +226,7 @@ class Client(Translator, Remote, Outlined, Diagnosable, LockKeeper):
         help="off: accept a certificate from those authorities even if it is not for `remote-host`",
     )
 
+    _tls_files: SecretFile[SSLContext] = attrs.field(init=False)
     _tls: SSLContext | None = attrs.field(init=False, default=None)
     _candidates: list[Candidate] = attrs.field(init=False)
     """The entries of `remote-host` in rotation. The first is in use, or being tried."""
@@ -273,6 +277,11 @@ class Client(Translator, Remote, Outlined, Diagnosable, LockKeeper):
         self._candidates = [Candidate(endpoint) for endpoint in parse_endpoints(self.remote_host)]
         self._long_waits = LongWaits(self, self.server, self.endpoint.port is None)
         self._lookups = SharedLookups(lambda call, loc: self._wind(BY_FOP["lookup"], call, loc))
+        own = (self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list, self.ssl_cipher_list)
+        self._tls_files = SecretFile(self.ssl_private_key, partial(tls_context, False, *own, self.ssl_check_host))
+
+    def secret_files(self) -> Sequence[SecretFile[Any]]:
+        return [self._tls_files] if self.ssl_enabled else []
 
     def warnings(self) -> Sequence[str]:
         if self.ssl_enabled:
@@ -301,8 +310,7 @@ class Client(Translator, Remote, Outlined, Diagnosable, LockKeeper):
 
     async def start(self) -> None:
         if self.ssl_enabled:
-            own = (self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list, self.ssl_cipher_list)
-            self._tls = tls_context(False, *own, check_host=self.ssl_check_host)
+            self._tls = await self._tls_files.get(self.seams.blocking)
         elif self._sends_cleartext_password:
             log.warning("%s: %s", self.name, CLEARTEXT_PASSWORD)
         self._uuid = self.seams.new_gfid().text

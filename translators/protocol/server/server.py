@@ -7,8 +7,9 @@ import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import anyio
 import attrs
@@ -19,9 +20,11 @@ from volgraph.graph import (
     Contention,
     Event,
     Graph,
+    HoldsSecrets,
     ParentDown,
     ParentUp,
     ReplyFuture,
+    SecretFile,
     State,
     Translator,
     Types,
@@ -82,7 +85,7 @@ _PARAMETER = r"\$\{([^}\s]+)\}"
 
 
 @attrs.define(eq=False, repr=False)
-class Server(Translator, Listening, Frontend):
+class Server(Translator, Listening, Frontend, HoldsSecrets):
     """Export the volumes below to other processes and machines, over the GlusterFS 4.x protocol.
 
         volume server
@@ -212,6 +215,7 @@ class Server(Translator, Listening, Frontend):
     process_uuid: str = attrs.field(init=False, default="")
     spec_words: tuple[str, ...] = attrs.field(init=False, default=())
     _rules: Rules = attrs.field(init=False)
+    _tls_files: SecretFile[Any] = attrs.field(init=False)
     _listener: Listener | None = attrs.field(init=False, default=None)
     _sessions: dict[Session, None] = attrs.field(init=False, factory=dict)
     _closing: dict[Session, ReplyFuture[None]] = attrs.field(init=False, factory=dict)
@@ -234,6 +238,12 @@ class Server(Translator, Listening, Frontend):
 
     def __attrs_post_init__(self) -> None:
         self._rules = self._configured_rules()
+        own = (self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list, self.ssl_cipher_list)
+        self._tls_files = SecretFile(self.ssl_private_key, partial(tls_context, True, *own))
+
+    def secret_files(self) -> Sequence[SecretFile[Any]]:
+        listens = self._graph is None or self._graph.options.listen
+        return [self._tls_files] if self.ssl_enabled and listens else []
 
     def _configured_rules(self) -> Rules:
         return Rules(
@@ -328,8 +338,7 @@ class Server(Translator, Listening, Frontend):
             return await network.listen(*where)
         from volgraph.graph.net import tls  # imported late: few servers use TLS
 
-        own = (self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list, self.ssl_cipher_list)
-        return await tls.listen(network, *where, tls_context(True, *own))
+        return await tls.listen(network, *where, await self._tls_files.get(self.seams.blocking))
 
     def notify(self, event: Event) -> None:
         if isinstance(event, Contention):

@@ -1,0 +1,110 @@
+"""A reload reads the new spec's secrets first, and keeps the old ones for its rollback."""
+
+import errno
+import os
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+import volgraph
+from tests.support.protocol.authority import Authority
+from tests.support.small_s3 import SmallS3
+from volgraph import reloading
+from volgraph.graph import Translator, fail
+from volgraph.translators.common.encryption import new_key_file
+
+pytestmark = pytest.mark.anyio
+
+
+class Broken(Translator):
+    async def start(self):
+        raise fail(errno.EDOM)
+
+
+def volume(name, kind, child="", **options):
+    lines = [f"option {key.replace('_', '-')} {value}" for key, value in options.items()]
+    return "\n".join([f"volume {name}", f"type {kind}", *lines, child and f"subvolumes {child}", "end-volume\n"])
+
+
+def tls(options):
+    return {f"transport.socket.ssl-{key}": value for key, value in options.items()}
+
+
+@pytest.fixture(params=["cipher", "off-site key", "cipher as target", "credentials", "tls"])
+async def stack(request, tmp_path):
+    """A spec whose top is `top`, and the file of its secret."""
+    for name in ("near", "far"):
+        (tmp_path / name).mkdir()
+    near, far = (volume(name, "storage/posix", directory=tmp_path / name) for name in ("near", "far"))
+    key = tmp_path / "key"
+    key.write_bytes(new_key_file())
+    async with AsyncExitStack() as servers:
+        match request.param:
+            case "cipher":
+                yield near + volume("top", "features/cipher", "near", key_file=key), key
+            case "off-site key":
+                yield near + far + volume("top", "features/follow", "near", target="far", key_file=key), key
+            case "cipher as target":
+                vault = volume("vault", "features/cipher", "far", key_file=key)
+                yield near + far + vault + volume("top", "features/follow", "near", target="vault"), key
+            case "credentials":
+                pytest.importorskip("obstore")
+                options = servers.enter_context(SmallS3(tmp_path)).options("home")
+                yield near + volume("top", "features/follow", "near", **options), Path(options["credentials_file"])
+            case "tls":
+                authority = Authority(tmp_path)
+                authority.signed("server", "IP:127.0.0.1")
+                authority.signed("client")
+                options = {"listen_port": 0, "auth.addr.far.allow": "127.0.0.1", **tls(authority.options("server"))}
+                server = await servers.enter_async_context(
+                    volgraph.open(far + volume("server", "protocol/server", "far", **options))
+                )
+                where = {"remote_host": "127.0.0.1", "remote_port": server.graph.top.port, "remote_subvolume": "far"}
+                own = authority.options("client")
+                yield volume("top", "protocol/client", **where, **tls(own)), Path(own["private-key"])
+
+
+async def assert_works(vol, path):
+    await vol.write_bytes(path, b"data")
+    assert (await vol.heal()).clean
+    assert await vol.read_bytes(path) == b"data"
+
+
+async def assert_refused(vol, text, code):
+    with pytest.raises(OSError) as caught:
+        await vol.reconfigure(text)
+    assert caught.value.errno == code
+
+
+async def test_missing_secret_stops_no_node_and_a_rollback_does_not_need_it(stack):
+    text, secret = stack
+    async with volgraph.open(text, types={"test/broken": Broken}, reloadable=True) as vol:
+        await assert_works(vol, "/before")
+        top, moved = vol.graph.top, secret.rename(secret.with_name("moved"))
+
+        await assert_refused(vol, text + volume("locks", "features/locks", "top"), errno.ENOENT)
+        assert vol.graph.top is top
+
+        for attempt in range(2):
+            broken = text.replace(str(secret), str(moved)) + volume("broken", "test/broken", "top")
+            await assert_refused(vol, broken, errno.EDOM)
+            await assert_works(vol, f"/after-{attempt}")
+
+
+async def test_secret_whose_read_hangs_does_not_block_the_event_loop(stack, tmp_path, monkeypatch):
+    text, secret = stack
+    os.mkfifo(fifo := tmp_path / "fifo")
+    monkeypatch.setattr(reloading, "SECRET_SECONDS", 0.05)
+    async with volgraph.open(text, reloadable=True) as vol:
+        await assert_refused(vol, text.replace(str(secret), str(fifo)), errno.ETIMEDOUT)
+        await assert_works(vol, "/file")
+    os.close(os.open(fifo, os.O_RDWR))  # let the thread exit
+
+
+async def test_reload_warns_of_a_world_readable_secret(stack, caplog):
+    text, secret = stack
+    secret.chmod(0o644)
+    async with volgraph.open(text, reloadable=True) as vol:
+        await vol.reconfigure(text + volume("locks", "features/locks", "top"))
+    assert f"chmod o-rwx {secret}" in caplog.text

@@ -1,0 +1,187 @@
+"""Checks of linked graphs that need no start: the warnings of a spec, and whether two specs describe the same volume.
+
+A volume's files are defined by its bricks, and by the *layers* on the way to each: mirrors, pools and content
+transforms. Another spec describes the same volume if it keeps a brick of the volume, and reaches every brick that it
+keeps through the same layers, in the same order. It may add clusters, and add or remove whole members of one.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import stat
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import anyio
+
+from volgraph.graph import Assumption, Graph, HoldsSecrets, SecretFile, Translator, children_first, options_of
+from volgraph.graph.admin import Listening, LocalDisk, Remote, find_all, mirrors_in
+from volgraph.graph.placement import placement_of
+from volgraph.graph.registry import also_declared, is_overridden
+from volgraph.graph.translator import implementation_of, is_server
+from volgraph.translators.base import BlockTransform
+
+from .vfs.bricks import same_exports
+
+# --- warnings ---------------------------------------------------------------------------------------------------------
+
+
+async def spec_warnings(graph: Graph) -> list[str]:
+    """Return what `check` and `reload` warn of."""
+    exposed = await anyio.to_thread.run_sync(lambda: list(_exposed_secrets(graph.top)), abandon_on_cancel=True)
+    return [*graph.warnings, *_name_clashes(graph), *exposed, *same_exports(graph), *await _unknown_hosts(graph)]
+
+
+def secrets_of(top: Translator) -> dict[str, Sequence[SecretFile[Any]]]:
+    """Return the secrets of a stack by node name, also of volumes that an option names, such as an off-site target."""
+    nodes = children_first(top)
+    found = {node.name: holder.secret_files() for node, holder in find_all(nodes, HoldsSecrets).items()}
+    for node in nodes:
+        for option in options_of(type(node)):
+            if isinstance(named := getattr(node, option.field), Translator) and named not in nodes:
+                found |= secrets_of(named)
+    return found
+
+
+def _exposed_secrets(top: Translator) -> Iterator[str]:
+    for name, secrets in secrets_of(top).items():
+        for secret in secrets:
+            with suppress(OSError):  # the spec may be meant for another machine or user
+                if os.stat(secret.path).st_mode & stat.S_IROTH:
+                    fix = shlex.join(("chmod", "o-rwx", secret.path))
+                    yield f"volume {name}: its secret is world-readable; run: {fix}"
+
+
+async def _unknown_hosts(graph: Graph) -> list[str]:
+    servers = find_all(graph.nodes, Listening).items()
+    return [f"volume {node.name}: {warning}" for node, server in servers for warning in await server.resolve_hosts()]
+
+
+def _name_clashes(graph: Graph) -> Iterator[str]:
+    for name in sorted({node.type_name for node in graph.nodes}):
+        for reference in also_declared(name):
+            if is_overridden(name):
+                yield f"{name} is {reference} of an installed package, not the built-in type of that name"
+            else:
+                yield f"the built-in type {name} hides {reference} of an installed package: rename that type"
+
+
+# --- the same volume --------------------------------------------------------------------------------------------------
+
+
+class _Route(NamedTuple):
+    """A brick, and the layers on one path to it, from the top down."""
+
+    brick: Translator
+    layers: tuple[Translator, ...]
+    locations: frozenset[object]
+
+
+def volume_change(old: Translator, new: Translator) -> str:
+    """Return what makes `new` another volume than `old`, as the predicate of a sentence, or "" if it is the same."""
+    pairs = [(old, new)]
+    if is_server(old):  # clients ask for an export by its name
+        nodes = {node.name: node for node in children_first(new)}
+        pairs += [(export, nodes[export.name]) for export in old.children if export.name in nodes]
+    return next((change for pair in pairs for change in _changes(*pair)), "")
+
+
+def kept_names(old: Translator, new: Translator) -> set[str]:
+    """Return the names of the nodes of `old` that `new` still has, or of which it has a brick under any name."""
+    names = {node.name for node in children_first(new)}
+    locations = _locations_below(new)
+    return {node.name for node in children_first(old) if node.name in names or _locations_below(node) & locations}
+
+
+def _changes(old: Translator, new: Translator) -> Iterator[str]:
+    before, keeps_a_brick = list(_routes(old)), False
+    for route in _routes(new):
+        same = [each for each in before if each.locations & route.locations]
+        same = same or [each for each in before if _replaces(route.brick, each.brick)]
+        changes = [_layer_change(each, route) for each in same]
+        keeps_a_brick = keeps_a_brick or bool(same)
+        if changes and all(changes):
+            yield changes[0]
+    locations = _locations_below(new)
+    for cluster in dict.fromkeys(next(filter(_is_cluster, route.layers), None) for route in before):
+        if cluster is not None and not _locations_below(cluster) & locations:
+            yield f"uses no brick of {_title(cluster)}"
+    if not keeps_a_brick:
+        yield f"uses no brick of '{old.name}'"
+
+
+def _layer_change(old: _Route, new: _Route) -> str:
+    """Describe the first layer that a brick loses, or the first transform that it gains."""
+    missing, added = list(old.layers), []
+    for layer in reversed(new.layers):
+        if missing and _class_name(missing[-1]) == _class_name(layer):
+            missing.pop()
+        elif _is_transform(layer):
+            added.append(layer)
+    if not missing:
+        return f"adds {_title(added[0])} above '{new.brick.name}'" if added else ""
+    names = {layer.name for layer in new.layers}
+    if dropped := [layer for layer in old.layers if layer.name not in names]:
+        return f"reaches '{new.brick.name}' without {_title(dropped[-1])}"
+    return f"changes the type or position of {_title(missing[-1])}"
+
+
+def _routes(node: Translator, layers: tuple[Translator, ...] = ()) -> Iterator[_Route]:
+    if not node.below or node.has_other_users:
+        yield _Route(node, layers, _locations(node))
+        return
+    below = node.below
+    if is_server(node):  # a brick may be exported beside its mirror
+        parts = {part for export in below for part in children_first(export)[:-1]}
+        below = tuple(export for export in below if export not in parts)
+    elif _is_cluster(node) or _is_transform(node):
+        layers += (node,)
+    for child in below:
+        yield from _routes(child, layers)
+
+
+def _locations(brick: Translator) -> frozenset[object]:
+    """Return where a leaf keeps its files: its directory, or its export on each of its servers."""
+    if (disk := implementation_of(brick, LocalDisk)) is not None:
+        return frozenset([os.path.abspath(disk.directory)])
+    if (remote := implementation_of(brick, Remote)) is not None:
+        return frozenset((server.lower(), _export(brick)) for server in (remote.server, *remote.standbys))
+    return frozenset([brick.served_volume or brick.name])
+
+
+def _locations_below(node: Translator) -> set[object]:
+    return {location for route in _routes(node) for location in route.locations}
+
+
+def _replaces(new: Translator, old: Translator) -> bool:
+    """Return whether a leaf is an old one with another directory or host."""
+    return (new.name, _export(new)) == (old.name, _export(old))
+
+
+def _export(brick: Translator) -> str:
+    return brick.served_volume[1] if brick.served_volume else ""
+
+
+def _is_cluster(node: Translator) -> bool:
+    """A cluster that is left with one child still has its records on that brick."""
+    return len(node.below) > 1 or node.children_allowed[1] != 1
+
+
+def _is_transform(node: Translator) -> bool:
+    placement = placement_of(node)
+    is_implied = not placement.breaks.isdisjoint((Assumption.PLAINTEXT, Assumption.WHOLE_FILES))
+    return placement.transforms or is_implied or isinstance(node, BlockTransform)
+
+
+def _class_name(node: Translator) -> str:
+    """Type names have aliases, and a plugin's file may have been loaded again."""
+    return f"{type(node).__module__}.{type(node).__qualname__}"
+
+
+def _title(layer: Translator) -> str:
+    if not _is_cluster(layer):
+        return f"the content transform '{layer.name}'"
+    is_mirror = Assumption.NO_MIRROR in placement_of(layer).breaks or mirrors_in([layer])
+    return f"the {'mirror' if is_mirror else 'pool'} '{layer.name}'"
