@@ -99,7 +99,7 @@ class Healable(ABC):
         return None
 
     def scanned(self) -> int:
-        """Return how many entries the running walks have visited, apart from those that `progress` covers."""
+        """Return how many entries the walks of the running jobs have visited. Commands show it as progress."""
         return 0
 
     async def record_leaves(self, counts: Mapping[str, int]) -> None:

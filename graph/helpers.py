@@ -62,7 +62,12 @@ NO_FILES = frozenset((b".", b"..", b"lost+found"))
 
 
 async def entries_of(
-    child: Translator, call: Call, gfid: Gfid, attributes: bool = False, into: list[Entry] | None = None
+    child: Translator,
+    call: Call,
+    gfid: Gfid,
+    attributes: bool = False,
+    into: list[Entry] | None = None,
+    page_bytes: int = LISTING_BYTES,
 ) -> list[Entry]:
     """Return all entries of a directory. With `attributes`, include their iatts where the child provides them.
 
@@ -77,7 +82,7 @@ async def entries_of(
     try:
         while True:
             await checkpoint()
-            reply = await (child.readdirp if attributes else child.readdir)(call, fd, LISTING_BYTES, offset)
+            reply = await (child.readdirp if attributes else child.readdir)(call, fd, page_bytes, offset)
             entries += reply.entries
             if reply.end or not reply.entries:
                 return entries

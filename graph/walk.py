@@ -1,15 +1,15 @@
-"""Walks that read each replica below a node directly, and skip whatever cannot be read.
+"""Walks that read each replica below a node directly, and the progress count of all walks.
 
-They serve reports. A lookup through the volume would record what it finds, and fails where replicas have different
-objects under one name.
+These walks serve reports, and skip whatever cannot be read. A lookup through the volume would record what it finds, and
+fails where replicas have different objects under one name.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
-from typing import TypeAlias
+from contextvars import ContextVar
 
 from .graph import copies_below
 from .healing import HealReport, NamedPath
@@ -18,31 +18,45 @@ from .runtime.tasks import checkpoint
 from .translator import State, Translator
 from .types import ROOT_GFID, Call, Gfid, Iatt, Loc
 
-Step: TypeAlias = Callable[[], Awaitable[None]]
-"""What a walk awaits before each entry."""
+# --- progress ---------------------------------------------------------------------------------------------------------
+
+_counting: ContextVar[Callable[[int], None] | None] = ContextVar("volgraph.walk", default=None)
 
 
 class WalkCounter:
-    """Counts the entries that the running walks of one node have visited, for `Healable.scanned`."""
+    """Counts the entries that the running jobs of one node have visited, for `Healable.scanned`."""
 
     def __init__(self) -> None:
-        self.scanned = 0
+        self._jobs: dict[object, int] = {}
+
+    @property
+    def scanned(self) -> int:
+        return sum(self._jobs.values())
 
     @contextmanager
-    def walking(self) -> Iterator[Step]:
-        """Yield the step of one walk, which counts an entry and lets other tasks run."""
-        own = 0
+    def counting(self) -> Iterator[None]:
+        """Collect the calls of `count_entries` in this block, and in the tasks that it starts."""
 
-        async def step() -> None:
-            nonlocal own
-            own += 1
-            self.scanned += 1
-            await checkpoint()
+        def add(count: int) -> None:
+            if add in self._jobs:  # a task may outlive the block
+                self._jobs[add] += count
 
+        self._jobs[add], outer = 0, _counting.get()
+        _counting.set(add)
         try:
-            yield step
+            yield
         finally:
-            self.scanned -= own
+            del self._jobs[add]
+            _counting.set(outer)
+
+
+def count_entries(count: int = 1) -> None:
+    """Add visited entries to the progress of the current job, if there is one."""
+    if (add := _counting.get()) is not None:
+        add(count)
+
+
+# --- walks ------------------------------------------------------------------------------------------------------------
 
 
 async def listing(node: Translator, call: Call, directory: Gfid) -> dict[bytes, Iatt]:

@@ -35,7 +35,7 @@ class NodeStatus:
     - `health`: warnings. A stale replica has `misses N`. A brick that is up may be `suspect` (its machine went down
       while it was in use), `full` or `read-only`. A mirror also lists its quarantined replicas.
     - `placement`: its declarations for the placement rule. None if glusterd chose it, or its server is too old.
-    - `scanned`: the number of entries that its running checks have visited so far.
+    - `scanned`: the number of entries that its running jobs have visited so far.
 
     For a leaf:
 

@@ -154,6 +154,11 @@ def progress_of(tree: NodeStatus) -> HealProgress | None:
     )
 
 
+def scanned_in(tree: NodeStatus) -> int:
+    """Return how many entries the running jobs of all nodes have visited."""
+    return sum(node.scanned for node in with_served(tree))
+
+
 def _redundancy(node: NodeStatus) -> Redundancy:
     """Count the replicas at and below a node, including those behind servers."""
     below = [node.behind] if node.behind else [each for each in node.children if each.name != node.namespace]

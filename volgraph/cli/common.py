@@ -17,7 +17,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from datetime import date, datetime, timedelta
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
@@ -537,14 +537,32 @@ def progress(title: str, total: int | None = None) -> Iterator[Callable[[str, in
         yield step
 
 
+LINE_SECONDS = 60.0
+POLL_SECONDS = 0.5
+
+
+class PeriodicProgress:
+    """Prints progress to stderr once a minute, for output that is not a terminal."""
+
+    def __init__(self, title: str, now: Callable[[], float]) -> None:
+        self._title = title
+        self._now = now
+        self._printed_at = now()
+
+    def say(self, text: str) -> None:
+        if self._now() - self._printed_at >= LINE_SECONDS:
+            self._printed_at = self._now()
+            print(printable(f"volgraph: {self._title}: {text}"), file=sys.stderr, flush=True)
+
+
 @contextmanager
-def at_work(title: str, elsewhere: Callable[[str], None] = lambda text: None) -> Iterator[Callable[[str], None]]:
+def at_work(title: str) -> Iterator[Callable[[str], None]]:
     """Show a spinner, a status text and the elapsed time on a terminal.
 
-    Yield a function that sets the text. Without a terminal, yield `elsewhere` instead.
+    Yield a function that sets the text. Without a terminal, it prints the text once a minute.
     """
     if not watched():
-        yield elsewhere
+        yield PeriodicProgress(title, time.monotonic).say
         return
     from rich.console import Console
     from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
@@ -553,6 +571,40 @@ def at_work(title: str, elsewhere: Callable[[str], None] = lambda text: None) ->
     with Progress(*columns, console=Console(stderr=True), transient=True) as shown:
         task = shown.add_task(printable(title), total=None)
         yield lambda text: shown.update(task, description=printable(f"{title}: {text}"))
+
+
+@contextmanager
+def polling(graph: Graph, show: Callable[[], Awaitable[None]]) -> Iterator[None]:
+    """Call `show` periodically during the block."""
+
+    async def poll() -> None:
+        took = 0.0
+        while True:
+            await anyio.sleep(POLL_SECONDS * (1 + 10 * took))  # each query slows an owner down
+            began = time.monotonic()
+            with suppress(OSError):  # the owner of the bricks has exited, which the job reports
+                await show()
+            took = time.monotonic() - began
+
+    graph.tasks.start_daemon(daemon := poll())
+    try:
+        yield
+    finally:
+        graph.tasks.end_daemon(daemon)
+
+
+@contextmanager
+def operations_shown(volume: Volume, title: str) -> Iterator[None]:
+    """Show the number of fops of a job that has no other measure. A quick job shows nothing."""
+    say: Callable[[str], None] | None = None
+
+    async def show() -> None:
+        nonlocal say
+        say = say or display.enter_context(at_work(title))
+        say(f"{volume._caller.operations:,} operations")
+
+    with ExitStack() as display, polling(volume.graph, show):
+        yield
 
 
 # --- counts per directory ---------------------------------------------------------------------------------------------

@@ -30,6 +30,7 @@ from .common import (
     is_same_spec,
     name_of,
     opened,
+    operations_shown,
     path_or_root,
     report,
     run,
@@ -255,7 +256,8 @@ async def rm(args: argparse.Namespace, volume: Volume, where: VolumePath) -> Non
         error = OSError(errno.EPERM, "refusing to remove the volume root", str(where))
         raise with_remedies(error, [Remedy("pass --everything to confirm")])
     elif args.r:
-        await volume.rmtree(where)
+        with operations_shown(volume, f"{where}: removing"):
+            await volume.rmtree(where)
     else:
         raise OSError(errno.EISDIR, "Is a directory (use rm -r)", str(where))
 

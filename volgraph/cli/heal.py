@@ -10,12 +10,12 @@ import os
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
 import anyio
 
-from volgraph.graph import State
+from volgraph.graph import Graph, State
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Finding, Remaining
 from volgraph.graph.healing import HealReport
@@ -28,7 +28,7 @@ from volgraph.volspec.errors import printable
 
 from ..admin import Admin, admin_of, without_self_heal
 from ..admin.heal import OldDiskEntries
-from ..admin.health import is_tiered, missing_children, progress_of, remedies_on_servers
+from ..admin.health import is_tiered, missing_children, progress_of, remedies_on_servers, scanned_in
 from ..admin.membership import children_of_mirrors, children_of_pools
 from ..admin.pools import has_mirrored_pools
 from ..opening import entered, started, warn_of_missing_replicas
@@ -46,6 +46,7 @@ from .common import (
     linked,
     opened,
     path_or_root,
+    polling,
     require_spec_first,
     run,
     seconds,
@@ -58,7 +59,6 @@ from .files import when
 from .heal_output import (
     FREE_SPACE,
     HealedLines,
-    PeriodicProgress,
     ProgressLine,
     found_as_json,
     found_lines,
@@ -74,7 +74,6 @@ from .heal_output import (
 )
 from .versions import count_conflict_copies_among, versions
 
-PROGRESS_SECONDS = 0.5
 SHOWN = 20
 """The number of objects listed per kind, on a terminal or while a replica is filled. The rest are counted by directory.
 
@@ -256,7 +255,10 @@ async def lost(args: argparse.Namespace) -> int:
     words = SpecWords(where.spec, spec_options_of(args))
     async with opened(args, where.spec) as volume:
         try:
-            found = await volume.admin.check(where.path, change=args.discard, discard=args.discard, anyway=args.anyway)
+            with _scan_shown(volume.graph, f"{where}: checking"):
+                found = await volume.admin.check(
+                    where.path, change=args.discard, discard=args.discard, anyway=args.anyway
+                )
         except OSError as error:
             if args.discard and error.errno == errno.ENOTCONN:
                 error.strerror = f"nothing is removed: {error.strerror}"
@@ -326,14 +328,19 @@ async def _run_job(args: argparse.Namespace, job: HealJob) -> int:
     healed = HealedLines(limit)
     async with opened_to_inspect(args, where.spec) if job.info else opened_to_heal(args, where.spec) as volume:
         async with suggesting_similar_path(volume, where):
-            with _with_resume_hint(args, job):
-                report = await (volume.pending(where) if job.info else _healed(args, job, volume, healed))
+            if job.info:
+                with _scan_shown(volume.graph, f"{where}: listing pending heals"):
+                    report = await volume.pending(where)
+            else:
+                with _with_resume_hint(args, job):
+                    report = await _healed(args, job, volume, healed)
         if before is not None:
             report.healed = [*(await fill_paths(volume.graph.top, before)).healed, *report.healed]
             await volume.admin.add_restored_entries(old, report)
         try:
             with _with_resume_hint(args, job):
-                found = adopted + await volume.admin.check(where.path, job.adopt, job.keep, not job.info)
+                with _scan_shown(volume.graph, f"{where}: {'adopting' if job.adopt else 'checking'}"):
+                    found = adopted + await volume.admin.check(where.path, job.adopt, job.keep, not job.info)
                 if not job.info and any(each.kind == "adopted" for each in found):
                     # Only now can the mirrors below see these files and find that their replicas differ.
                     again = await _healed(args, job, volume, healed)
@@ -388,7 +395,7 @@ async def _accepted(args: argparse.Namespace, job: HealJob, name: str) -> tuple[
     async with entered(without_self_heal(await linked(args, job.where.spec)), args.wait, brief=True) as graph:
         admin = admin_of(graph)
         try:
-            with _with_resume_hint(args, job):
+            with _with_resume_hint(args, job), _scan_shown(graph, f"{job.where.spec}: accepting {name}"):
                 old = await admin.entries_only_on(name)
                 return await admin.accept(name, job.join, job.anyway), old
         except OSError as error:
@@ -410,19 +417,23 @@ async def _namespaces_built(args: argparse.Namespace, where: VolumePath) -> list
     if not has_mirrored_pools(spec):
         return []
     async with entered(spec, args.wait, brief=True) as graph:
-        found = [] if graph.top.state is State.UP else await admin_of(graph).check(adopt=True)
+        with _scan_shown(graph, f"{where}: adopting"):
+            found = [] if graph.top.state is State.UP else await admin_of(graph).check(adopt=True)
     return [each for each in found if each.kind in ("adopted", "empty")]
 
 
 @contextmanager
 def _with_resume_hint(args: argparse.Namespace, job: HealJob) -> Iterator[None]:
-    """If filling a replica is interrupted, print that it is incomplete and how to resume."""
+    """If filling a replica or an adoption is interrupted, print that it is incomplete and how to resume."""
     try:
         yield
     except anyio.get_cancelled_exc_class():
+        spec = SpecWords(job.where.spec, spec_options_of(args))
+        if job.adopt:
+            resume = Remedy.run("to resume", "adopt", path=job.where.path)
+            report_problem("interrupted: the adoption is unfinished", [spec.resolve(resume)])
         if job.accept:
             resume = Remedy.run("to resume", "accept", job.accept)
-            spec = SpecWords(job.where.spec, spec_options_of(args))
             report_problem(f"interrupted: {job.accept} is still incomplete", [spec.resolve(resume)])
         raise
 
@@ -446,22 +457,26 @@ async def _healed(args: argparse.Namespace, job: HealJob, volume: Volume, healed
 @contextmanager
 def progress_shown(volume: Volume, title: str) -> Iterator[ProgressLine]:
     """Show a heal's progress, speed and time left: live on a terminal, otherwise once a minute."""
-    over = False
 
-    async def poll(line: ProgressLine) -> None:
-        while not over:
-            began = time.monotonic()
-            with suppress(OSError):  # the owner of the bricks has exited, which the heal reports
-                line.progressed(progress_of(await volume.admin.current()))
-            await anyio.sleep(PROGRESS_SECONDS + 5 * (time.monotonic() - began))  # each query slows an owner down
+    async def show() -> None:
+        tree = await volume.admin.current()
+        line.progressed(progress_of(tree), scanned_in(tree))
 
-    with at_work(title, PeriodicProgress(title, time.monotonic).say) as say:
+    with at_work(title) as say, polling(volume.graph, show):
         line = ProgressLine(say, time.monotonic)
-        volume.graph.tasks.start_daemon(poll(line))
-        try:
-            yield line
-        finally:
-            over = True
+        yield line
+
+
+@contextmanager
+def _scan_shown(graph: Graph, title: str) -> Iterator[None]:
+    """Show how many entries the walks of a job have visited."""
+
+    async def show() -> None:
+        if scanned := scanned_in(await admin_of(graph).current()):
+            say(f"{scanned:,} scanned")
+
+    with at_work(title) as say, polling(graph, show):
+        yield
 
 
 @asynccontextmanager

@@ -8,7 +8,6 @@ from __future__ import annotations
 import errno
 import math
 import os
-import sys
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
@@ -319,7 +318,6 @@ def _conflict(conflict: Conflict) -> dict[str, Any]:
 # --- progress ---------------------------------------------------------------------------------------------------------
 # For example: `42 %, 1,234 of 2,900, 18.3 MiB/s, 3 min left`.
 
-LINE_SECONDS = 60.0
 SPEED_SAMPLES = 20
 """The number of samples over which the speed is averaged, since heals are bursty."""
 
@@ -339,20 +337,6 @@ class Speed:
         return (count - before) / (now - began) if now > began else 0.0
 
 
-class PeriodicProgress:
-    """Prints progress to stderr once a minute, for output that is not a terminal."""
-
-    def __init__(self, title: str, now: Callable[[], float]) -> None:
-        self._title = title
-        self._now = now
-        self._printed_at = now()
-
-    def say(self, text: str) -> None:
-        if self._now() - self._printed_at >= LINE_SECONDS:
-            self._printed_at = self._now()
-            print(printable(f"volgraph: {self._title}: {text}"), file=sys.stderr, flush=True)
-
-
 class ProgressLine:
     """The progress display of one heal. `say` replaces the displayed text."""
 
@@ -366,9 +350,12 @@ class ProgressLine:
         self._healed += count
         self._show()
 
-    def progressed(self, progress: HealProgress | None) -> None:
+    def progressed(self, progress: HealProgress | None, scanned: int = 0) -> None:
         if progress is not None:
             self._progress = f", {progress_line(progress, self._speed.of(progress.bytes))}"
+            self._show()
+        elif scanned:
+            self._progress = f", {scanned:,} scanned"
             self._show()
 
     def _show(self) -> None:

@@ -29,7 +29,7 @@ from .common import (
     run,
     spec_options_of,
 )
-from .heal_output import PeriodicProgress, Speed, hint_lines
+from .heal_output import Speed, hint_lines
 
 if TYPE_CHECKING:
     from volgraph.graph.admin import MigrationReport
@@ -137,7 +137,7 @@ def _progress(title: str, has_end: bool) -> Iterator[Callable[[MigrationReport],
 
     A balance has no known total (`has_end` is false), because that depends on the sizes of the files it encounters.
     """
-    with at_work(title, PeriodicProgress(title, time.monotonic).say) as show:
+    with at_work(title) as show:
         speed = Speed(time.monotonic)
 
         def step(moved: MigrationReport) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import time
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -28,7 +27,6 @@ from .common import (
     spec_options_of,
     table,
 )
-from .heal_output import PeriodicProgress
 
 ABOUT = (
     "The spec must have a features/follow volume. Files that exist in the volume are left as they are, unless"
@@ -114,7 +112,7 @@ async def _list(args: argparse.Namespace, name: str, path: str, spec: SpecWords)
 async def _transfer(args: argparse.Namespace, name: str, path: str, spec: SpecWords) -> int:
     title = f"{name}:{path}: {'checking' if args.check else 'restoring'}"
     async with opened(args, name) as volume:
-        with at_work(title, PeriodicProgress(title, time.monotonic).say) as say:
+        with at_work(title) as say:
 
             def progress(step: RestoreReport) -> None:
                 say(f"{step.restored + step.checked:,} done, {human(step.bytes)}")

@@ -27,6 +27,7 @@ from .common import (
     moment,
     name_of,
     opened,
+    operations_shown,
     path_or_root,
     report,
     run,
@@ -90,16 +91,19 @@ async def trash(args: argparse.Namespace) -> int:
     async with opened(args, where.spec) as volume:
         if args.action == "restore":
             return await _restore(args, volume, SpecWords(where.spec, spec_options_of(args)), path)
-        if args.action == "list":
-            _print(args, await volume.list_trash(path, since=args.as_of, user=args.user, links=True), "in the trash")
-        else:
-            _print(args, await volume.empty_trash(path, older_than=args.older_than), "removed for good")
+        with operations_shown(volume, f"{where.spec}: trash {args.action}"):
+            if args.action == "list":
+                items = await volume.list_trash(path, since=args.as_of, user=args.user, links=True)
+            else:
+                items = await volume.empty_trash(path, older_than=args.older_than)
+        _print(args, items, "in the trash" if args.action == "list" else "removed for good")
     return 0
 
 
 async def _restore(args: argparse.Namespace, volume: Volume, spec: SpecWords, path: str) -> int:
     errors = list[OSError]()
-    items = await volume.restore_trash(path, as_of=args.as_of, to=args.to, on_error=errors.append, user=args.user)
+    with operations_shown(volume, f"{spec.name}: trash restore"):
+        items = await volume.restore_trash(path, as_of=args.as_of, to=args.to, on_error=errors.append, user=args.user)
     _print(args, items, "restored")
     for error in errors:
         complain(error, spec)

@@ -27,6 +27,7 @@ from .common import (
     add_subtree_argument,
     name_of,
     opened,
+    operations_shown,
     path_or_root,
     run,
     spec_options_of,
@@ -60,7 +61,8 @@ def register(commands: Any) -> None:
 async def versions(args: argparse.Namespace) -> int:
     where = path_or_root(args.spec)
     async with opened(args, where.spec) as volume, suggesting_similar_path(volume, where):
-        found = await _below(volume, where.path)
+        with operations_shown(volume, f"{where}: searching"):
+            found = await _below(volume, where.path)
         risks = {path: risk for path, st in found if (risk := await _risk_of(volume, path, st))}
         for path, st in found:
             is_directory = stat.S_ISDIR(st.st_mode)

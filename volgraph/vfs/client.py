@@ -79,6 +79,8 @@ class Caller:
     """The open files on which a lock has been requested."""
     running_changes: RunningChanges = field(init=False, factory=RunningChanges)
     """The changes to any open file while there are such files, since a lock may guard other files."""
+    operations: int = field(init=False, default=0)
+    """The number of fops up to the last yield, which commands show as progress."""
     _fops: int = field(init=False, default=0)
     _yield_at: float = field(init=False, default=0.0)
     _now: Callable[[], float] = field(init=False)
@@ -177,6 +179,7 @@ class Caller:
             await self._stalls.wait()
         if self.graph.top.state is State.DOWN:
             await self.check_for_disks()
+        self.operations += self._fops
         self._fops, self._yield_at = 0, self._now() + SECONDS_BEFORE_YIELD
 
     async def check_for_disks(self) -> None:

@@ -18,8 +18,9 @@ from tests.support.commands import Runner, runner, shell
 from tests.support.paths import ROOT
 from tests.support.status import printed_commands
 from volgraph import HealItem, HealReport, Volume
+from volgraph.cli.common import PeriodicProgress
 from volgraph.cli.files import when
-from volgraph.cli.heal_output import PeriodicProgress, ProgressLine
+from volgraph.cli.heal_output import ProgressLine
 from volgraph.graph import ROOT_GFID
 from volgraph.graph.healing import HealProgress
 
@@ -509,7 +510,7 @@ def test_where_no_terminal_is_a_line_a_minute_tells_the_progress(capsys: pytest.
 
 
 def test_progress_is_shown_while_another_process_owns_the_bricks(mirror_folder: Path) -> None:
-    script = "import volgraph.cli.heal_output as o, volgraph.command as c; o.LINE_SECONDS = 0; c.main()"
+    script = "import volgraph.cli.common as o, volgraph.command as c; o.LINE_SECONDS = 0; c.main()"
     heal = [sys.executable, "-c", script, "scrub", "--rate=100KB", f"--set=dir={mirror_folder}", "m.vol"]
     with volgraph.open_sync("m.vol", params={"dir": str(mirror_folder)}) as owner:
         owner.write_bytes("/large", b"x" * (16 << 20))

@@ -63,12 +63,14 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
     # --- Healable ----------------------------------------------------------------------------------------------------
 
     async def pending(self) -> HealReport:
-        return await self.afr.pending()
+        with self.afr.walks.counting():
+            return await self.afr.pending()
 
     async def heal(self, request: HealRequest) -> HealReport:
         if request.background:
             return await self.afr.crawler.heal(None, request.verify, pace=ScrubThrottle(request.rate))
-        return await RequestedHeal(self.afr, request).run()
+        with self.afr.walks.counting():
+            return await RequestedHeal(self.afr, request).run()
 
     async def backlog(self) -> Backlog:
         progress = self.progress()
@@ -81,6 +83,9 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         fills = bool(self.afr.replicas.resyncing)
         left = None if fills else running.seconds_left
         return HealProgress(running.done, running.total, left, running.begun, running.pace.bytes, fills)
+
+    def scanned(self) -> int:
+        return self.afr.walks.scanned
 
     async def history(self) -> HealHistory:
         afr, history = self.afr, await history_of(self.afr)
@@ -200,7 +205,8 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
     async def accept_member(self, name: str, join: bool) -> HealReport:
         report = HealReport()
         try:
-            await self.afr.accept(name, join, report.healed.append)
+            with self.afr.walks.counting():
+                await self.afr.accept(name, join, report.healed.append)
         except ForeignDisk as error:
             raise _foreign_disk(self.afr, name, error.disk) from None
         return report

@@ -26,6 +26,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.admin import Diagnosable
 from volgraph.graph.healing import HealItem, HealReport
+from volgraph.graph.walk import WalkCounter
 
 from .changelog import DEFAULT_DIRTY_KEY, Field, Keys
 from .heal.daemon import HealDaemon, ignore
@@ -66,6 +67,7 @@ class Assembly(ReplicaSet):
     resync_markers: ResyncMarkers = attrs.field(init=False, repr=False)
     crawler: HealDaemon = attrs.field(init=False, repr=False)
     indices: JoinedIndices = attrs.field(init=False, repr=False)
+    walks: WalkCounter = attrs.field(init=False, factory=WalkCounter, repr=False)
     offline_log: OfflineLog = attrs.field(init=False, repr=False)
     stale_markers: StaleMarkers = attrs.field(init=False, repr=False)
     degraded_locks: DegradedLocks = attrs.field(init=False, repr=False)

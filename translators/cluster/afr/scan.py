@@ -27,6 +27,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph.walk import count_entries
 from volgraph.graph.xdata import PATH_KEY
 from volgraph.translators.storage.changelog import DIRTY_KEY, INDEX_GFID_OF_KEY, XATTROP_KEY
 
@@ -106,6 +107,7 @@ class TreeWalk:
         await checkpoint()
         self._last = await self._list(self._waiting[0])
         self._waiting.popleft()  # only now, so that a walk that is resumed after an error misses nothing
+        count_entries(max(map(len, self._last.listings.values()), default=0))
         return self._last
 
     async def _list(self, gfid: Gfid) -> Directory:

@@ -15,7 +15,8 @@ from volgraph.graph._attrs import field, frozen
 from volgraph.graph.admin import Healable
 from volgraph.graph.healing import HealItem, HealReport, HealRequest, NamedPath
 from volgraph.graph.helpers import entries_of
-from volgraph.graph.walk import Step, WalkCounter
+from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph.walk import WalkCounter, count_entries
 
 from .layout import is_link, linkto_of
 from .lookup import settle_name
@@ -50,22 +51,21 @@ class DistributeAdmin(Healable):
         paths = {bytes(item.path): item.gfid for item in report.healed if item.path is not None}
         changed = {parent: paths[parent] for parent in set(map(os.path.dirname, paths)) if parent in paths}
         todo = [] if verified is None else [verified]
-        with self._walks.walking() as step:
+        with self._walks.counting():
             while todo:
-                todo += (await self._settle_duplicates(*todo.pop(), report, step)).items()
+                todo += (await self._settle_duplicates(*todo.pop(), report)).items()
             if verified is None or verified[0] != b"/":
                 for path, directory in changed.items():
-                    await self._settle_duplicates(path, directory, report, step)
+                    await self._settle_duplicates(path, directory, report)
 
-    async def _settle_duplicates(
-        self, path: bytes, directory: Gfid, report: HealReport, step: Step
-    ) -> dict[bytes, Gfid]:
+    async def _settle_duplicates(self, path: bytes, directory: Gfid, report: HealReport) -> dict[bytes, Gfid]:
         """Settle the duplicate names in one directory. Return its subdirectories by path."""
         children, below, files = self.children, dict[bytes, Gfid](), dict[bytes, set[Gfid]]()
         for child in children.all:
             with suppress(OSError):  # the mirror has already reported what it cannot list
                 for entry in await entries_of(child, children.own_call(), directory, attributes=True):
-                    await step()
+                    count_entries()
+                    await checkpoint()
                     if entry.iatt is not None and not entry.iatt.is_dir:
                         files.setdefault(entry.name, set()).add(entry.iatt.gfid)  # a link file has its target's gfid
                     elif entry.iatt is not None and entry.name not in (b".", b".."):

@@ -26,9 +26,10 @@ from volgraph.graph.admin import (
 )
 from volgraph.graph.healing import HealReport, HealRequest
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import Code, Impact, Problem, Remedy, cause_of, remedies_of
 from volgraph.graph.status.diagnosis import causes, diagnose
-from volgraph.graph.walk import Step
+from volgraph.graph.walk import count_entries
 
 from . import membership, problems
 from .backlog import is_at
@@ -40,6 +41,9 @@ from .mirrors import mirrors_above, mirrors_in
 from .problems import Cause
 from .scheduler import Scheduler
 from .under_afr import clear_foreign_blame, has_remote_mirror
+
+PAGE_BYTES = 32 * 1024
+"""A unify stats all files of a page without yielding, so a heal lists in smaller pages than a client."""
 
 
 @frozen
@@ -168,10 +172,10 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
                     if (result := await resolve_location_record(self._members, item.gfid)) and result.clean:
                         report.split_brain.remove(item)
                         report.healed += [attrs.evolve(each, path=item.path) for each in result.healed]
-        with self._members.walks.walking() as step:
-            await self._look_up_directories(step)
+        with self._members.walks.counting():
+            await self._look_up_directories()
 
-    async def _look_up_directories(self, step: Step) -> None:
+    async def _look_up_directories(self) -> None:
         """Look up every directory, and every entry that is listed without attributes. Failures are skipped.
 
         A lookup creates the directories that a child lacks, and recovers interrupted operations. Below a mirror it is
@@ -182,8 +186,9 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         while todo:
             directory = todo.pop()
             with suppress(OSError):
-                for entry in await entries_of(unify, call, directory, attributes=True):
-                    await step()
+                for entry in await entries_of(unify, call, directory, attributes=True, page_bytes=PAGE_BYTES):
+                    count_entries()
+                    await checkpoint()
                     if entry.iatt is None or entry.iatt.is_dir:
                         with suppress(OSError):
                             iatt = (await unify.lookup(call, Loc(parent=directory, name=entry.name))).iatt

@@ -16,6 +16,7 @@ import anyio.lowlevel
 from volgraph.graph import ROOT_LOC, Answers, Gfid, Loc, LookedUp, Translator, children_first
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.healing import Backlog
+from volgraph.graph.walk import count_entries
 from volgraph.translators.common.missed_changes import LACKED
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
 
@@ -150,6 +151,7 @@ async def copies_with_counters(
     """
     waiting = iter(gfids)
     while some := list(islice(waiting, ASKED_AT_ONCE)):
+        count_entries(len(some))
         await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
         asked = afr.replicas.up if on is None else on
         children, answers = [afr.children[child] for child in sorted(asked)], Answers[LookedUp]()

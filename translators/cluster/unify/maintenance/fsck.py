@@ -25,7 +25,7 @@ from volgraph.graph.helpers import entries_of
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, remedies_of
-from volgraph.graph.walk import Step
+from volgraph.graph.walk import count_entries
 from volgraph.graph.xdata import NAMELESS_KEY
 from volgraph.translators.common.cluster import Remembered, is_conflict_copy
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
@@ -131,21 +131,20 @@ class ConsistencyCheck:
     _unadopted: frozenset[str] = frozenset()
     """`Members.unadopted` when the walk began."""
     _is_stopped: bool = False
-    _count: Step = field(init=False)
 
     async def run(self) -> list[Finding]:
         """Run the check in a task of the graph. If the caller is cancelled, it stops after the current entry."""
-        with self.members.walks.walking() as self._count:
+        with self.members.walks.counting():
             try:
                 return await self.members.tasks.start(self._run())
             finally:
                 self._is_stopped = True
 
-    async def _step(self, counts: bool = False) -> None:
+    async def _step(self) -> None:
         """Let other tasks run between two entries. Clients may then have changed anything that was listed."""
         if self._is_stopped:
             raise _Stopped
-        await (self._count() if counts else checkpoint())
+        await checkpoint()
 
     async def _run(self) -> list[Finding]:
         members = self.members
@@ -335,7 +334,8 @@ class ConsistencyCheck:
             return []
         inside = []
         for name, (iatt, location) in names.items():
-            await self._step(counts=True)
+            count_entries()
+            await self._step()
             loc, at = Loc(parent=directory, name=name), _inside(path, name)
             data_children = [
                 child for child, entries in there.items() if name in entries and _gfid(entries[name]) == iatt.gfid
@@ -530,7 +530,8 @@ class ConsistencyCheck:
             loc, at = Loc(parent=directory, name=name), _inside(path, name)
             if loc == STAGING or (known is None and is_lost_and_found(loc)):
                 continue
-            await self._step(counts=True)
+            count_entries()
+            await self._step()
             if gfid and not self.members.is_unadopted(child) and not await self._is_orphan(child, loc):
                 continue
             if entry.iatt is None and (code := await unreadable_errno(self.members, child, loc)):
@@ -728,7 +729,7 @@ class ConsistencyCheck:
                     await write_location(members, gfid, child, held)
 
 
-async def free_nameless(members: Members, step: Step = checkpoint) -> None:
+async def free_nameless(members: Members, step: Callable[[], Awaitable[None]] = checkpoint) -> None:
     """Free the space of files that were removed from a disk out of band, as by a script that moves them to another.
 
     Such a file stays if the volume still lists it and has no complete version elsewhere, since `adopt` can then
