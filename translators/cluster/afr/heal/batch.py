@@ -83,12 +83,17 @@ from .renames import name_it_lacks
 
 # --- selecting files --------------------------------------------------------------------------------------------------
 # A batch takes small files of which some copies have missed changes and the others none. Everything else goes through
-# `heal_object`, including in-doubt changes, mutual blame, file capabilities and holes.
+# `heal_object`, including in-doubt changes, mutual blame, file capabilities and holes. So does a file in split-brain in
+# an inner afr, which refuses to return its contents.
 
 BYTES_MAX = 64 << 10
 """Larger files are healed individually."""
 PAGE = 4096
 """No file system creates a smaller hole."""
+
+
+def is_small_file(iatt: Iatt) -> bool:
+    return iatt.is_file and iatt.size <= BYTES_MAX
 
 
 @frozen
@@ -262,12 +267,15 @@ Ask = Callable[[SmallFile, Answers[Any]], object]
 def can_batch_heal(afr: ReplicaSet, run: Run) -> bool:
     """Return whether small files may be healed in batches.
 
-    They may not if a replica is offline, unclean or shared with other clients, if there is an afr below, or during a
-    scrub or the resolution of split-brains.
+    They may not if a replica at any level is offline, unclean or shared with other clients, or during a scrub or the
+    resolution of split-brains.
     """
-    doubtful = run.thorough or run.resolving or afr.unclean.children or afr.unclean.rebuilding
-    plain = not afr.afrs_below and not afr.choice.shared
-    return not doubtful and len(afr.replicas.up) == len(afr.children) and plain
+    return not (run.thorough or run.resolving) and all(map(_is_healthy, (afr, *afr.afrs_below)))
+
+
+def _is_healthy(afr: ReplicaSet) -> bool:
+    doubtful = afr.unclean.children or afr.unclean.rebuilding or afr.choice.shared
+    return not doubtful and len(afr.replicas.up) == len(afr.children)
 
 
 async def heal_batch(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tuple[list[HealedFile], list[Gfid]]:
@@ -384,6 +392,8 @@ class Batch:
             file.healing.know(dict(enumerate(file.answers)))
         for child in (child for child, is_inline in enumerate(inline) if not is_inline):
             files = await self._read_on(child, files)
+        if not can_batch_heal(self.afr, self.run):  # an inner afr replies even if it has just lost a replica
+            return []
         simple = list[SmallFile]()
         for file in files:
             need = need_of(file.healing)
@@ -397,7 +407,8 @@ class Batch:
 
         def ask(file: SmallFile, to: Answers[Any]) -> None:
             iatt = file.healing.found[child].iatt
-            if iatt.is_file and 0 < iatt.size <= BYTES_MAX:
+            may_have_data = iatt.size or self.afr.afrs_below  # an inner split-brain may show its empty version
+            if is_small_file(iatt) and may_have_data:
                 to.wind(self._nodes([child]), Translator.readv, self.call, Fd(iatt.gfid), iatt.size, 0)
 
         files = await self._each(files, ask)
@@ -648,7 +659,8 @@ class MissingFiles(Batch):
         everywhere = frozenset(range(len(self.afr.children)))
         new = [self._file(each.gfid, everywhere - each.lacked_by) for each in missing]
         files = await self._locked(await self._locked(new, self.afr.healing_domain), self.afr.name)
-        files = [file for file in await self._each(files, self._ask_for_all) if self._is_simple(file)]
+        files = await self._each(files, self._ask_for_all)
+        files = list(filter(self._is_simple, files)) if can_batch_heal(self.afr, self.run) else []
         complete = await self._each(files, self._create)
         errors = {answer.errno for file in files for answer in file.answers if not answer.ok}
         self._refused = bool(errors & {errno.EOPNOTSUPP, errno.ENOSYS})

@@ -31,6 +31,7 @@ from volgraph.graph import (
     LookedUp,
     NewAttributes,
     Outcome,
+    ReplyFuture,
     Translator,
     fail,
     fan_out,
@@ -215,6 +216,8 @@ class Run:
     """True to search the trees for the directories in `with_two_places`. This is slow, and so a last resort."""
     made: dict[Gfid, set[int]] = field(factory=dict)
     """The empty files that this heal has created, and on which children. They are journaled as heal targets."""
+    unfilled: dict[Gfid, set[int]] = field(factory=dict)
+    """The objects that this heal has created and will fill individually, and on which children."""
     renamed: set[Gfid] = field(factory=set)
     """Files that have already waited for their directory, because a replica had them under another name."""
     used_alone: dict[int, bool] = field(factory=dict)
@@ -234,6 +237,22 @@ class Run:
     """The files that were edited out of band."""
     baselines_supported: bool = True
     """False once a brick has reported that it does not support baselines."""
+    _being_placed: dict[Gfid, ReplyFuture[None]] = field(init=False, factory=dict)
+
+    @asynccontextmanager
+    async def placing(self, gfid: Gfid) -> AsyncIterator[None]:
+        """Let the names of one object take turns.
+
+        Names in one or several directories are healed concurrently. Two hard links would otherwise both find their
+        file missing, and both create it.
+        """
+        while gfid in self._being_placed:
+            await self._being_placed[gfid]
+        self._being_placed[gfid] = ReplyFuture()
+        try:
+            yield
+        finally:
+            self._being_placed.pop(gfid).resolve(None)
 
     def path_of(self, gfid: Gfid) -> NamedPath | None:
         """Return the path of an object if all its ancestors were healed too, and None if it would take a search."""

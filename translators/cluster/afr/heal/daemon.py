@@ -13,7 +13,7 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cache, partial
-from itertools import islice, product
+from itertools import product
 from traceback import extract_tb
 from typing import TypeAlias, TypeVar
 
@@ -24,11 +24,8 @@ import attrs
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
-    Answers,
-    Call,
     Gfid,
     Loc,
-    LookedUp,
     ReplyFuture,
     State,
     Translator,
@@ -48,7 +45,7 @@ from ..replica_set import ReplicaSet
 from ..replicas import QUICK_BYTES_MAX
 from ..report import replica_errors
 from ..scan import INDICES, MISSED, UNDER_CHANGE, GfidLocator, index_of, path_of_directory, walk
-from .batch import BATCH_SECONDS, BYTES_MAX, can_batch_heal, heal_batch
+from .batch import BATCH_SECONDS, heal_batch
 from .conflict_copies import prune_conflict_copies
 from .context import (
     NAMES_IN_MESSAGE,
@@ -83,7 +80,8 @@ from .renames import (
 )
 from .replica_count import NumberOfCopies, give_up_unfinished, remove_surplus, want_copies
 from .resync import after_full_heal, before_full_heal
-from .throttle import HealPipeline, HealProgress, Throttle
+from .scheduler import HealPipeline, HealQueue
+from .throttle import HealProgress, Throttle
 
 # --- containing unexpected exceptions ---------------------------------------------------------------------------------
 # An unexpected exception concerns one object or one step. It must not terminate the process that has the volume open: a
@@ -122,92 +120,6 @@ class Faults:
             raise
         except Exception as fault:
             raise OSError(errno.EIO, self.report(fault, what)) from fault
-
-
-# --- heal queue -------------------------------------------------------------------------------------------------------
-# Directories come first, because a replica may lack them and everything in them. Small files come last, in batches. An
-# object is not queued twice.
-
-ASKED_AT_ONCE = 128
-
-
-@define(eq=False)
-class HealQueue:
-    """The objects that are waiting to be healed."""
-
-    _afr: ReplicaSet
-    _run: Run
-    waiting: dict[Gfid, None]
-    """Objects that are not classified yet as small files or others."""
-    alone: dict[Gfid, None] = field(init=False, factory=dict)
-    """Objects that are healed individually."""
-    small: dict[Gfid, None] = field(init=False, factory=dict)
-    """Small files, which are healed in batches."""
-    _found: dict[Gfid, None] = field(init=False, factory=dict)
-    """Unclassified objects that were found during this heal.
-
-    They come before `waiting`, since most are in a directory that was just healed.
-    """
-    overlap: bool = field(init=False)
-    """True if small files are healed in batches and other heals may overlap."""
-    _call: Call = field(init=False)
-
-    def __attrs_post_init__(self) -> None:
-        self.overlap, self._call = can_batch_heal(self._afr, self._run), self._afr.replicas.own_call()
-        if not self.overlap:
-            self.alone, self.waiting = self.waiting, {}
-        elif ROOT_GFID in self.waiting:
-            del self.waiting[ROOT_GFID]
-            self.alone[ROOT_GFID] = None
-
-    def __bool__(self) -> bool:
-        return bool(self.alone or self.small or self.waiting or self._found)
-
-    def __len__(self) -> int:
-        return len(self.alone) + len(self.small) + len(self.waiting) + len(self._found)
-
-    def add(self, gfid: Gfid) -> None:
-        """Queue an object that was found during this heal."""
-        if gfid in self.alone or gfid in self.small or gfid in self._found:
-            return
-        self.waiting.pop(gfid, None)
-        (self._found if self.overlap else self.alone)[gfid] = None
-
-    def forget(self, healed: Iterable[Gfid]) -> None:
-        """Dequeue files that are healed together with their directory."""
-        for gfid in healed:
-            for group in (self.small, self._found, self.waiting, self.alone):
-                group.pop(gfid, None)
-
-    async def next(self) -> Gfid | None:
-        """Return the next object to heal individually, or None if at most a batch of small files is left."""
-        while not self.alone and (self._found or self.waiting):
-            await self._classify(self._found or self.waiting)
-        if not self.alone and len(self.small) == 1:
-            self.alone, self.small = self.small, {}
-        first = next(iter(self.alone), None)
-        if first is not None:
-            del self.alone[first]
-        return first
-
-    async def _classify(self, unknown: dict[Gfid, None]) -> None:
-        """Classify the next objects as small files or others, according to the first child that has each."""
-        asked = list(islice(unknown, ASKED_AT_ONCE))
-        for gfid in asked:
-            del unknown[gfid]
-        self.small.update(dict.fromkeys(gfid for gfid in asked if gfid in self._run.made))
-        asked = [gfid for gfid in asked if gfid not in self.small]
-        for child in self._afr.replicas.children_up():
-            answers: Answers[LookedUp] = Answers()
-            for gfid in asked:
-                answers.wind([child], Translator.lookup, self._call, Loc(gfid))
-            outcomes = await self._afr.fencing.gather(answers, self._afr.replicas.up)
-            for gfid, outcome in zip(asked, outcomes, strict=True):
-                if outcome.value is not None:
-                    iatt = outcome.value.iatt
-                    (self.small if iatt.is_file and iatt.size <= BYTES_MAX else self.alone)[gfid] = None
-            asked = [gfid for gfid, outcome in zip(asked, outcomes, strict=True) if outcome.value is None]
-        self.alone.update(dict.fromkeys(asked))
 
 
 # --- the daemon -------------------------------------------------------------------------------------------------------
@@ -293,6 +205,7 @@ class HealSweep(Run):
         if result is Result.HEALED:
             self.progressed = True
             self.made.pop(gfid, None)
+            self.unhealed.discard(gfid)
             self.on_healed(item)
         if result in (Result.PENDING, Result.FAILED, Result.SPLIT):
             self.unhealed.add(gfid)
@@ -742,12 +655,12 @@ class HealDaemon:
         if run.heal_progress is not None:
             run.heal_progress.begin_pass(queue)
         async with HealPipeline.heals() as heals:
-            while queue or await heals.wait_for_oldest():
+            while await heals.has_next(queue):
                 await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
                 await self._rest(run, yields_turn=comparison is not None)
                 each = await queue.next()
                 if each is not None and queue.overlap:
-                    await heals.start(each, partial(self._heal_one, each, run, queue))
+                    await heals.start(each, partial(self._heal_one, each, run, queue), queue.size_of_last)
                 elif each is not None:
                     if comparison is not None:
                         await self._yield_to_waiters()
@@ -792,6 +705,7 @@ class HealDaemon:
         code, errors = HealCode.NONE, tuple[tuple[str, int], ...]()
         run.waiting.discard(gfid)
         run.stuck.discard(gfid)
+        run.unfilled.pop(gfid, None)
         try:
             result = await run_shielded(self.afr, heal_object(healing, queue.add), lambda: healing.seconds_left)
         except HealDeferred as error:

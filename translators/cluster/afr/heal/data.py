@@ -32,9 +32,11 @@ from volgraph.graph import (
     Xdata,
     children_first,
     fail,
+    read_in_full,
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
+from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint, has_event_loop
 from volgraph.graph.xdata import XATTR_BARRIER_KEY
 from volgraph.translators.common.missed_changes import PreImage, ours
@@ -140,7 +142,11 @@ async def run_shielded(afr: ReplicaSet, heal: Coroutine[Any, Any, R], seconds_le
 P = ParamSpec("P")
 
 LOCKED_SECONDS = 0.05
-"""How long the heal of a large file holds the lock before it lets waiting clients write."""
+"""How long the heal of a large file holds the lock before it lets waiting clients write, plus one block."""
+BURST_SHARE = 0.75
+"""The share of the remaining time that a burst is planned for. The rest absorbs jitter."""
+BURST_STEP_BYTES = 128 << 10
+"""Bursts grow by less than a block, or they would never grow if a round trip exceeds `LOCKED_SECONDS`."""
 DIFFERING_BLOCKS_MAX, UNCOMPARED_MAX = 4, 64
 """After more than `DIFFERING_BLOCKS_MAX` differing blocks in a row, send up to `UNCOMPARED_MAX` uncompared."""
 SLOW_BYTES = 16 << 20
@@ -379,6 +385,30 @@ def _raise_for_unhealed(healing: HealContext, errors: Mapping[int, OSError]) -> 
 
 
 @define(eq=False)
+class BurstSizer:
+    """Chooses how many bytes to send concurrently, from the time that the last burst took.
+
+    That time is a latency plus a time per byte, so a burst that is `k` times as large takes at most `k` times as long.
+    Bursts thus grow on a fast link, without overrunning their time on a slow one.
+    """
+
+    _bytes_per_second: float = field(init=False, default=0.0)
+    _block_seconds: float = field(init=False, default=math.inf)
+    """The time of the fastest burst. The first is a single block."""
+
+    def record(self, size: int, seconds: float) -> None:
+        if size >= BLOCK_BYTES and seconds > 0:
+            self._bytes_per_second, self._block_seconds = size / seconds, min(seconds, self._block_seconds)
+
+    def size_for(self, seconds: float) -> int:
+        """Return the size of a burst that takes at most `seconds` longer than a single block."""
+        if not self._bytes_per_second:
+            return BLOCK_BYTES
+        size = int(min(self._bytes_per_second * (self._block_seconds + BURST_SHARE * seconds), BYTES_IN_FLIGHT))
+        return max(size - size % BURST_STEP_BYTES, BLOCK_BYTES)
+
+
+@define(eq=False)
 class DataCopier:
     """Copies the contents of a source over the sinks.
 
@@ -409,6 +439,7 @@ class DataCopier:
     """The number of consecutive blocks that were found to differ."""
     _uncompared_left: int = field(init=False, default=0)
     """The number of upcoming blocks to send without comparing them."""
+    _bursts: BurstSizer = field(init=False, factory=BurstSizer)
 
     def __attrs_post_init__(self) -> None:
         self.sinks, self.fd = set(self.sinks), Fd(self.healing.gfid, os.O_RDWR)
@@ -515,26 +546,42 @@ class DataCopier:
 
     async def _copy(self, offset: int, end: int) -> int:
         """Copy up to `end`, or until it is time to let clients write. Return the offset reached."""
+        pace = self.healing.run.pace
         while offset < end and self.sinks:
-            await checkpoint()
-            length = min(BLOCK_BYTES, end - offset)
-            differing = await self._differing(offset, length)
-            if differing:
-                data = await self._read(length, offset)
-                if not len(data):
-                    raise fail(errno.EIO, f"{self.healing.name(self.source)} ends at {offset}, not at {end} bytes")
-                await self._write(differing if any(data) else differing & self._holding(offset), data, offset)
-                length = len(data)
-            offset += length
-            self.healing.run.pace.account_bytes(length)
+            seconds = self._locked_until - self._now() if self.allows_changes else math.inf
+            size = self._bursts.size_for(seconds) if pace.allows_concurrency(self.healing.afr) else BLOCK_BYTES
+            size = min(size, end - offset)
+            await self._copy_burst(offset, offset + size)
+            offset += size
+            pace.account_bytes(size)
             now = self._now()
-            if self.allows_changes and (now > self._locked_until or self.healing.run.pace.is_due(now)):
+            if self.allows_changes and (now > self._locked_until or pace.is_due(now)):
                 break
         return offset
 
+    async def _copy_burst(self, start: int, end: int) -> None:
+        """Copy the blocks of a range concurrently. All writes have ended on return, also after an error."""
+        began, sent = self._now(), 0
+
+        async def copy_block(offset: int) -> None:
+            nonlocal sent
+            length = min(BLOCK_BYTES, end - offset)
+            if not (differing := await self._differing(offset, length)):
+                return
+            data = await self._read(length, offset)
+            if len(data) < length:
+                source = self.healing.name(self.source)
+                raise fail(errno.EIO, f"{source} ends at {offset + len(data)}, not at {self._size} bytes")
+            targets = differing & (self.sinks if any(data) else self._holding(offset))
+            await self._write(targets, data, offset)
+            sent += length if targets >= self.sinks else 0
+
+        await run_concurrently(copy_block, range(start, end, BLOCK_BYTES))
+        self._bursts.record(sent, self._now() - began)  # a skipped block says nothing about the speed of the link
+
     async def _read(self, length: int, offset: int) -> Buffer:
         try:
-            return (await self.healing.child(self.source).readv(self.healing.call, self.fd, length, offset)).data
+            return await read_in_full(self.healing.child(self.source), self.healing.call, self.fd, length, offset)
         except OSError as error:
             if error.errno != errno.EIO or not is_disk(self.healing, self.source):
                 raise

@@ -23,6 +23,7 @@ from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.healing import Conflict
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.replies import FILE
+from volgraph.graph.runtime.concurrency import CONCURRENCY, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.common.cluster import is_conflict_copy
 from volgraph.translators.common.missed_changes import LACKED, PreImage
@@ -57,7 +58,7 @@ from ..reconcile.queries import Prober, directory_state
 from ..replica_set import ReplicaSet
 from ..report import MOVED_ELSEWHERE, on_replicas, replica_errors
 from ..scan import path_of_directory
-from .batch import BYTES_MAX, DirectCopy, MissingFile, MissingFiles, can_create_with_data
+from .batch import DirectCopy, MissingFile, MissingFiles, can_create_with_data, is_small_file
 from .compare import compare_bytes
 from .conflict_copies import give_own_gfid, has_more_blocks, record_conflict_copies, save_entry_as_conflict
 from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, Run, SplitBrain, lacking
@@ -507,6 +508,8 @@ class DirectoryHeal:
     """By name and by object that has to leave it, the replicas that initially had it there."""
     _conflict_names: dict[tuple[bytes, Gfid], bytes] = field(init=False, factory=dict)
     """By name and object, the name of its conflict copy."""
+    _filled: dict[Gfid, None] = field(init=False, factory=dict)
+    """The objects that a replica lacked at a name. They are healed next."""
     _steps: float = field(init=False, default=0)
 
     def __attrs_post_init__(self) -> None:
@@ -659,8 +662,7 @@ class DirectoryHeal:
                 self.changed = self.healing.progress = True
             self.healing.on_healed_along(batch.begun)
         if self._missing_names():
-            await self._for_each(self._split_renamed_file, filter(self._is_missing, self._new_names_first()))
-            await self._for_each(self._fill, filter(self._is_missing, sorted(self.holders)))
+            await self._fill_missing_names()
         if versions := list(filter(is_conflict_copy, self.holders)):
             await record_conflict_copies(self.healing.afr, self.healing.gfid, versions)
         for (child, gfid), place in self.healing.misplaced.items():
@@ -669,6 +671,28 @@ class DirectoryHeal:
             elif place.parent == self.healing.gfid:
                 self.problems.append(f"{_text(place.name)}: {MOVED_ELSEWHERE}")
 
+    async def _fill_missing_names(self) -> None:
+        """Give each replica the entries that it lacks.
+
+        Names are filled concurrently, unless an object is misplaced, because moves depend on each other. Splitting a
+        renamed file copies its data and depends on the order of the names, so only the search for such files overlaps.
+        """
+        healing, renamed = self.healing, set[bytes]()
+        limit = CONCURRENCY if healing.run.pace.allows_concurrency(healing.afr) and not healing.misplaced else 1
+
+        async def find_renamed(name: bytes, child: int) -> None:
+            if await self._is_renamed_file(name, child):
+                renamed.add(name)
+
+        await self._for_each(find_renamed, self._missing_names(), limit)
+        if renamed:
+            await self._for_each(
+                self._split_renamed_file, [name for name in self._new_names_first() if name in renamed]
+            )
+        await self._for_each(self._fill, self._missing_names(), limit)
+        for gfid in self._filled:  # not earlier, since its heal may start immediately and needs all copies
+            self.found(gfid)
+
     async def _keep_chosen_trees(self) -> None:
         """Keep a directory that has won a split-brain intact, although the other replica has removed its entries."""
         healing = self.healing
@@ -676,9 +700,6 @@ class DirectoryHeal:
             others = self.directory.members - plan.holders
             if plan.by_policy and plan.iatt.is_dir and not await healing.any_has(others, plan.iatt.gfid):
                 await forget_tree(healing, plan.iatt.gfid, plan.holders)
-
-    def _is_missing(self, name: bytes) -> bool:
-        return not self.holders[name].keys() >= set(self.healing.members)
 
     def _missing_names(self) -> list[bytes]:
         """Return the sorted names that some replica lacks."""
@@ -709,7 +730,7 @@ class DirectoryHeal:
             if isinstance(plan, Absent) or plan.holders != holding.keys() or name in self.damaged:
                 continue
             iatt, without = plan.iatt, everyone.difference(holding)
-            if not iatt.is_file or iatt.nlink != 1 or iatt.size > BYTES_MAX or not without:
+            if not is_small_file(iatt) or iatt.nlink != 1 or not without:
                 continue
             if not any(
                 (child, iatt.gfid) in healing.misplaced or self._may_resurrect(name, plan, child) for child in without
@@ -778,9 +799,12 @@ class DirectoryHeal:
             self._steps = 0
             await self.healing.run.pace.yield_to_callers(self.healing.afr)
 
-    async def _for_each(self, step: Callable[[bytes, int], Awaitable[None]], names: Iterable[bytes]) -> None:
+    async def _for_each(
+        self, step: Callable[[bytes, int], Awaitable[None]], names: Iterable[bytes], limit: int = 1
+    ) -> None:
         """Run one step for these names on every child. An error is recorded and does not stop the others."""
-        for name in names:
+
+        async def on_every_child(name: bytes) -> None:
             await self._let_other_tasks_run()
             for child in self.healing.members:
                 try:
@@ -794,6 +818,8 @@ class DirectoryHeal:
                     self.problems.append(f"{_text(name)}: {error}")
                     self.errors += replica_errors(error)
                     self.met_errors = self.met_errors or not isinstance(error, HealBlocked)
+
+        await run_concurrently(on_every_child, names, limit)
 
     # --- steps for one name on one child -----------------------------------------------------------------------------
 
@@ -858,31 +884,40 @@ class DirectoryHeal:
         out_of_band = not self.judge.entry(name).may_be_outdated(child)
         if plan.iatt.is_dir:
             await self._keep_renamed_tree(name, child, plan.iatt.gfid, plan.holders)
-        else:
-            self.found(plan.iatt.gfid)
-        await self.actions.put(child, name, plan.iatt, sorted(plan.holders), out_of_band)
-        if plan.iatt.is_dir:  # only now, or two that cannot be nested would queue each other forever
-            self.found(plan.iatt.gfid)
+        else:  # a directory only after a success, or two that cannot be nested would queue each other forever
+            self._filled[plan.iatt.gfid] = None
+        async with self.healing.run.placing(plan.iatt.gfid):
+            await self.actions.put(child, name, plan.iatt, sorted(plan.holders), out_of_band)
+        self._filled[plan.iatt.gfid] = None
         if self._may_resurrect(name, plan, child) and not is_conflict_copy(name):
             self.healing.came_back[name] = min(plan.holders)
         self.changed = self.healing.progress = True
 
-    async def _split_renamed_file(self, name: bytes, child: int) -> None:
-        """Split a file in two if the child lacks this name and has the file under one given out of band.
-
-        This must happen before any child gets the name, or it would get the old gfid.
-        """
+    async def _is_renamed_file(self, name: bytes, child: int) -> bool:
+        """Return whether the child lacks this name and has its file under one given out of band."""
         plan = self.plans[name]
         if isinstance(plan, Absent) or child in self.holders[name] or child in self.damaged.get(name, ()):
-            return
+            return False
         directory, entry = self.directory, self.judge.entry(name)
         has_missed_move = entry.is_outdated(child) if entry.is_out_of_band(child) else entry.may_be_outdated(child)
         is_journaled = directory.is_fully_journaled(child) and child not in directory.interrupted
         if has_missed_move and (directory.in_doubt or not is_journaled):
-            return
-        if await self.actions.renamed_out_of_band(child, plan.iatt) and (
+            return False
+        return await self.actions.renamed_out_of_band(child, plan.iatt) and (
             not has_missed_move or await was_renamed_out_of_band(self.healing, child, plan.iatt.gfid)
-        ):
+        )
+
+    async def _split_renamed_file(self, name: bytes, child: int) -> None:
+        """Split a file in two if it was renamed out of band, unless that was just done at its other name.
+
+        This must happen before any child gets the name, or it would get the old gfid.
+        """
+        plan = self.plans[name]
+        if isinstance(plan, Absent):
+            return
+        async with self.healing.run.placing(plan.iatt.gfid):
+            if not await self._is_renamed_file(name, child):
+                return
             if await has_more_blocks(self.healing, min(plan.holders), plan.iatt.gfid):
                 self.healing.remark(name, "the file is sharded, so both names remain hard links")
                 return

@@ -32,6 +32,7 @@ from ..journal import (
 from ..listing import PARKED_PREFIX, entries_of, list_all, parked_name
 from ..quorum import contents_of, naming_full_replica
 from ..scan import find_on, walk
+from .batch import is_small_file
 from .conflict_copies import rename_to_free_name
 from .context import HealBlocked, HealContext
 from .replica_count import arbiter_xattrs
@@ -68,8 +69,10 @@ class EntryActions:
             del healing.misplaced[child, iatt.gfid]  # only now, or re-adding it would count as progress in each pass
             return
         healing.misplaced.pop((child, iatt.gfid), None)
-        # If all others have the file here, no heal of another directory can have created it since the check.
+        # If all others have the file here, no heal of another directory can have created it since the check, unless a
+        # client has just linked it there.
         is_lacking = (child, iatt.gfid) in self._lacking and len(holders) + 1 == len(healing.members)
+        is_lacking = is_lacking and iatt.gfid not in healing.run.made
         self._lacking.discard((child, iatt.gfid))
         if is_lacking or not await healing.has(child, iatt.gfid):
             await self._create(child, name, iatt, holders, out_of_band)
@@ -153,6 +156,8 @@ class EntryActions:
             else:
                 await node.mknod(making, self.at(name), iatt.mode, iatt.rdev, 0)
                 healing.run.made.setdefault(iatt.gfid, set()).add(sink)
+        if not is_small_file(iatt):
+            healing.run.unfilled.setdefault(iatt.gfid, set()).add(sink)
 
     async def remove(self, child: int, name: bytes, iatt: Iatt, needed: bool, holders: Collection[int]) -> None:
         """Remove a wrong object from a name, with everything below it. The `holders` all have it there.

@@ -1,4 +1,4 @@
-"""Throttling, progress reporting and pipelining of heals.
+"""Throttling and progress reporting of heals.
 
 The throttle (`Throttle`) keeps a heal from starving the clients of the same disks.
 """
@@ -6,11 +6,7 @@ The throttle (`Throttle`) keeps a heal from starving the clients of the same dis
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Sized
-from contextlib import asynccontextmanager
-
-import anyio
-import anyio.abc
+from collections.abc import Sized
 
 from volgraph.graph import Gfid
 from volgraph.graph._attrs import define, field
@@ -55,6 +51,10 @@ class Throttle:
     def account_bytes(self, size: int = OBJECT_BYTES) -> None:
         self.bytes += size
         self._ahead += size / self.rate
+
+    def allows_concurrency(self, afr: ReplicaSet) -> bool:
+        """Return whether transfers may overlap. That only hides round trips, and would exceed a rate in bursts."""
+        return bool(afr.servers) and self.rate == math.inf
 
     def is_due(self, now: float) -> bool:
         """Return whether the heal is far enough ahead of its rate to pause."""
@@ -171,59 +171,3 @@ class HealProgress:
         """The remaining time at the present speed, or None if it is too early to estimate."""
         took, done = self._clock.monotonic() - self._began, self.done + self.begun
         return took * (self.total - done) / done if took >= SECONDS_MIN and done else None
-
-
-# --- pipelining -------------------------------------------------------------------------------------------------------
-# The next heal starts while the previous one waits for the disks. A heal ends with syncs, and after the first of them
-# it changes only the counters and attributes of its own object. So directory entries change in the same order as if the
-# heals ran sequentially.
-
-AT_ONCE = 16
-
-Heal = Callable[[Callable[[], None]], Awaitable[None]]
-"""Heals one object. It calls its argument once all that remains is to sync and to clear counters."""
-
-
-@define(eq=False)
-class HealPipeline:
-    """The heals of several objects, run in a task group."""
-
-    _group: anyio.abc.TaskGroup
-    _under_way: dict[Gfid, anyio.Event] = field(factory=dict)
-    """By object, an event that is set when its heal ends."""
-
-    @classmethod
-    @asynccontextmanager
-    async def heals(cls) -> AsyncIterator[HealPipeline]:
-        """Run heals, and wait for all of them on exit. An error is raised directly, not in an exception group."""
-        try:
-            async with anyio.create_task_group() as group:
-                yield cls(group)
-        except BaseExceptionGroup as errors:
-            error: BaseException = errors
-            while isinstance(error, BaseExceptionGroup):
-                error = error.exceptions[0]
-            raise error from None
-
-    async def start(self, gfid: Gfid, heal: Heal) -> None:
-        """Start the heal of an object, and return as soon as the next one may start."""
-        while gfid in self._under_way or len(self._under_way) >= AT_ONCE:
-            await self.wait_for_oldest()
-        self._under_way[gfid] = anyio.Event()
-        next_may_begin = anyio.Event()
-        self._group.start_soon(self._run, gfid, heal, next_may_begin)
-        await next_may_begin.wait()
-
-    async def wait_for_oldest(self) -> bool:
-        """Wait for the oldest heal to end. Return False if none is running."""
-        for over in self._under_way.values():
-            await over.wait()
-            return True
-        return False
-
-    async def _run(self, gfid: Gfid, heal: Heal, next_may_begin: anyio.Event) -> None:
-        try:
-            await heal(next_may_begin.set)
-        finally:
-            next_may_begin.set()
-            self._under_way.pop(gfid).set()

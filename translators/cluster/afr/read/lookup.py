@@ -33,7 +33,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import DAMAGED, UNUSABLE, ReplicasDiffer
 from volgraph.graph.features import PathHint, lookup_components
-from volgraph.graph.xdata import SETTLE_KEY
+from volgraph.graph.xdata import CONTENT_KEY, SETTLE_KEY
 from volgraph.translators.common.missed_changes import LACKED, UNKNOWN
 
 from ..changelog import Kind, highest, is_dirty_key, without_own
@@ -430,18 +430,23 @@ async def lookup_settled(afr: ReplicaSet, call: Call, loc: Loc) -> LookedUp:
 
     A lookup shows one replica. If the healer above relied on that one and this afr later chose another, the subtrees
     would differ without a pending counter. Raises EBUSY if the outcome cannot be settled now.
+
+    A request for the contents fails with EIO if a read would fail, or would first have to compare the copies.
     """
     bits = call.asked(SETTLE_KEY)
     kinds = [kind for kind in Kind if call.internal and isinstance(bits, int) and bits >> kind & 1]
     await afr.transactions.close(loc.gfid)
     reply = await lookup(afr, call, loc)
     gfid = reply.iatt.gfid
-    if not await _has_unknown_outcome(afr, gfid, kinds):
-        return reply
-    await afr.healer.heal_now(gfid)
     if await _has_unknown_outcome(afr, gfid, kinds):
-        raise fail(errno.EBUSY, f"the replicas of {afr.name} must be healed first")
-    return await lookup(afr, call, loc)
+        await afr.healer.heal_now(gfid)
+        if await _has_unknown_outcome(afr, gfid, kinds):
+            raise fail(errno.EBUSY, f"the replicas of {afr.name} must be healed first")
+        reply = await lookup(afr, call, loc)
+    is_readable = afr.replicas.last_readable(gfid) and gfid not in afr.replicas.unverified
+    if call.asked(CONTENT_KEY) is not None and not is_readable:
+        raise ReplicasDiffer(f"{afr.name}: no copy of {gfid.text} is known to be good")
+    return reply
 
 
 async def _has_unknown_outcome(afr: ReplicaSet, gfid: Gfid, kinds: Collection[Kind]) -> bool:
