@@ -7,26 +7,30 @@ Copying a file may fail midway. A file that the copy created is then removed, be
 under its name. A file that already existed is left incomplete, and the error says so. It is not touched if the new
 contents are known not to fit (see `require_free_space`).
 
-If the source or target is remote, the new small files of a directory are copied concurrently. A file that replaces
-another is always copied on its own, as other files could otherwise use up the space that was checked for it.
+If the source or target is remote, directories, symlinks, new files and the blocks of a file are copied concurrently,
+within one budget of bytes in flight (see `Budget`). A file that replaces another is always copied on its own, as other
+files could otherwise use up the space that was checked for it.
 """
 
 from __future__ import annotations
 
 import errno
+import math
 import os
 import stat as mode_bits
-from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
+from itertools import groupby
 
 import anyio
 import attrs
 
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.features import INLINE_BYTES_MAX
+from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, open_window, run_concurrently
 
-from ..vfs.client import run_concurrently
+from ..vfs.dirs import ENTRIES_IN_FLIGHT, traverse
 from .trees import CLEAN_UP_SECONDS, Identity, Reader, Tree, Writer, bytes_in, identity_of
 
 Choose = Callable[[str], bool]
@@ -45,11 +49,14 @@ IN_A_BRICK = "Is a brick of the volume, or is inside one"
 PROGRESS_BYTES = 16 << 20
 """For a large file, `progress` is called at intervals of this many bytes."""
 
-SMALL_BYTES_MAX = INLINE_BYTES_MAX
-"""Larger files are copied sequentially. Otherwise a unify would place them all before any had used space."""
+BUDGET_BYTES_MIN = 2 << 20
+BUDGET_SECONDS = 1.0
+
+TAIL_BYTES = 4096
+"""The end of a file is written after all other blocks, so a killed copy never leaves a gap in a file of full size."""
 
 RETRY_ALONE = frozenset((errno.EEXIST, errno.ENOSPC, errno.EDQUOT))
-"""A file that fails with one of these errors in a concurrent batch is retried on its own."""
+"""A file that fails with one of these errors while others are being copied is retried on its own."""
 
 COMPARED_BYTES = 1 << 17
 
@@ -91,15 +98,49 @@ class _Item:
     """Its attributes in the source."""
     is_top: bool = False
     """Whether this is the path that the caller gave. Only there may a symlink be followed."""
-    filled: bool = False
-    """Marks a directory whose contents have been copied, so that only its own attributes remain."""
     only_new: bool = False
-    """Marks a file in a concurrent batch. It must not replace an existing file."""
+    """Marks a file that is copied concurrently with others. It must not replace an existing file."""
 
     @property
     def is_small_file(self) -> bool:
-        """Whether this is a small regular file with one link. Further links must wait for the first to be copied."""
-        return mode_bits.S_ISREG(self.st.st_mode) and self.st.st_size <= SMALL_BYTES_MAX and self.st.st_nlink == 1
+        """Whether this is a file with one link that fits the largest budget. Further links must wait for the first."""
+        return mode_bits.S_ISREG(self.st.st_mode) and self.st.st_size <= BYTES_IN_FLIGHT and self.st.st_nlink == 1
+
+    def bytes_in_flight(self) -> int | None:
+        """Return the entry's share of the budget, or None if it must be copied alone."""
+        if self.only_new:
+            return self.st.st_size
+        is_plain_symlink = mode_bits.S_ISLNK(self.st.st_mode) and self.st.st_nlink == 1
+        return 0 if is_plain_symlink or mode_bits.S_ISDIR(self.st.st_mode) else None
+
+
+@define(eq=False)
+class Budget:
+    """The bytes that a copy may have in flight: a minimum, plus what the link now carries in a second.
+
+    Queued blocks cannot be recalled. On a slow link, a fixed budget would delay other callers, and keep a cancelled
+    copy from cleaning up in time. The upper limit also bounds what a pool places before the files have used any space.
+    """
+
+    _recent: deque[tuple[float, int]] = field(init=False, factory=deque)
+    _recent_bytes: int = field(init=False, default=0)
+    _began: float = field(init=False, default=math.inf)
+
+    def record(self, length: int) -> None:
+        """Account for bytes that have just been copied."""
+        self._expire()
+        self._recent.append((anyio.current_time(), length))
+        self._recent_bytes += length
+
+    def max_bytes(self) -> int:
+        self._expire()
+        self._began = min(self._began, anyio.current_time())
+        measured = min((anyio.current_time() - self._began) / BUDGET_SECONDS, 1) or 1  # the share of the period
+        return min(BUDGET_BYTES_MIN + int(self._recent_bytes / measured), BYTES_IN_FLIGHT)
+
+    def _expire(self) -> None:
+        while self._recent and self._recent[0][0] < anyio.current_time() - BUDGET_SECONDS:
+            self._recent_bytes -= self._recent.popleft()[1]
 
 
 @define(eq=False)
@@ -123,12 +164,16 @@ class Copy:
     _goal: int = field(init=False, default=0)
     """The inode number of the top directory in the target."""
     _batch_bytes: Counter[str] = field(init=False, factory=Counter)
-    """The bytes copied so far for each file in a concurrent batch, by path.
+    """The bytes copied so far for each file that is `only_new`, by path.
 
     They are counted only once the file is complete, as it may be copied again.
     """
     _reported_bytes: int = field(init=False, default=0)
     """`count.bytes` at the last call of `progress`."""
+    _unfinished: dict[str, _Item] = field(init=False, factory=dict)
+    """The directories that exist in the target but lack their attributes, by path."""
+    _is_remote: bool = field(init=False, default=False)
+    _budget: Budget = field(init=False, factory=Budget)
 
     async def run(self, path: str, goal: str, follow: bool = True) -> CopyCount:
         """Copy `path` recursively to `goal`. If `follow` is false, a symlink at `path` is copied as a symlink.
@@ -141,29 +186,21 @@ class Copy:
         top = _Item(path, goal, await self.source.stat(path, follow), is_top=True)
         await self._refuse_into_itself(top)
         self._bricks = self.target.bricks()
-        todo = [top]
-        while todo:
-            item = todo.pop()
-            try:
-                await (self._several(item, todo) if item.only_new else self._one(item, todo))
-            except BaseException:  # an error or a cancellation
-                await self._finish_open_directories([*todo, item])
-                raise
+        self._is_remote = self.source.is_remote or self.target.is_remote
+        try:
+            await traverse(
+                top, self._enter, self._leave, self._is_remote, _Item.bytes_in_flight, self._budget.max_bytes
+            )
+        except BaseException:  # an error or a cancellation
+            await self._finish_open_directories()
+            raise
         return self.count
 
-    async def _several(self, first: _Item, todo: list[_Item]) -> None:
-        """Copy the small files of one directory concurrently. Those to retry on their own go back on `todo`."""
-        files, alone = [first], list[_Item]()
-        while todo[-1].only_new:
-            files.append(todo.pop())
-        await run_concurrently(lambda item: self._one(item, alone), files)
-        todo += sorted(alone, key=lambda each: each.here, reverse=True)
-
-    async def _one(self, item: _Item, todo: list[_Item]) -> None:
+    async def _enter(self, item: _Item) -> Sequence[_Item]:
+        """Copy one entry. Return what remains: the entries of a directory, or a file to retry on its own."""
+        todo: list[_Item] = []
         try:
-            if item.filled:
-                await self._finish(item)
-            elif mode_bits.S_ISDIR(item.st.st_mode):
+            if mode_bits.S_ISDIR(item.st.st_mode):
                 await self._directory(item, todo)
             elif item.only_new:
                 await self._copy_in_batch(item, todo)
@@ -172,10 +209,22 @@ class Copy:
             else:  # listed without attributes; its disk may be back online by now
                 await self._other(attrs.evolve(item, st=await self.source.stat(item.here, False)))
         except OSError as error:
-            self.count.failed += 1
-            if self.on_error is None:
-                raise
-            self.on_error(error)
+            self._fail(error)
+        return todo
+
+    async def _leave(self, item: _Item) -> None:
+        if self._unfinished.get(item.there) is item:
+            try:
+                await self._finish(item)
+            except OSError as error:
+                self._fail(error)
+            self._unfinished.pop(item.there, None)
+
+    def _fail(self, error: OSError) -> None:
+        self.count.failed += 1
+        if self.on_error is None:
+            raise error
+        self.on_error(error)
 
     async def _copy_in_batch(self, item: _Item, alone: list[_Item]) -> None:
         try:
@@ -199,16 +248,25 @@ class Copy:
         finally:
             await self.target.finish(item.there, item.st, xattrs)
 
-    async def _finish_open_directories(self, todo: list[_Item]) -> None:
-        """After an abort, set the modes of the unfinished directories. Until then only their owner can enter them."""
+    async def _finish_open_directories(self) -> None:
+        """After an abort, set the modes of the unfinished directories. Until then only their owner can enter them.
+
+        The deepest come first, since the mode of a parent may deny access to them.
+        """
+
+        def depth(item: _Item) -> int:
+            return 0 if item.is_top else 1 + item.there.count("/")
+
+        async def finish(item: _Item) -> None:
+            with suppress(OSError):
+                await self._finish(item)
+
         with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True):
-            for item in reversed(todo):
-                if item.filled:
-                    with suppress(OSError):
-                        await self._finish(item)
+            for _, level in groupby(sorted(self._unfinished.values(), key=depth, reverse=True), depth):
+                await run_concurrently(finish, list(level), ENTRIES_IN_FLIGHT)
 
     async def _directory(self, item: _Item, todo: list[_Item]) -> None:
-        """Create a directory or use the existing one, then push its entries on `todo` in reverse order.
+        """Create a directory or use the existing one, then add its entries to `todo`.
 
         The top-level target may be a symlink to a directory, because the caller named it. No symlink below it is
         followed.
@@ -222,11 +280,11 @@ class Copy:
         except FileExistsError:
             if not mode_bits.S_ISDIR((await self.target.stat(item.there, item.is_top)).st_mode):
                 raise
+        self._unfinished[item.there] = item
         if item.is_top:
             self._goal = (await self.target.stat(item.there, True)).st_ino
         self.count.directories += 1
         self._report_progress(item)
-        todo.append(attrs.evolve(item, filled=True))
         found: list[_Item] = []
         try:
             async for name, st in self.source.entries(item.here):
@@ -234,9 +292,11 @@ class Copy:
                 if self.choose is None or self.choose(here):
                     found.append(_Item(here, os.path.join(item.there, name), st))
         finally:  # even if only part of the directory could be read
-            if self.source.is_remote or self.target.is_remote:
+            found.sort(key=lambda each: each.here)
+            if self._is_remote:
                 found = [attrs.evolve(each, only_new=each.is_small_file) for each in found]
-            todo += sorted(found, key=lambda each: (not each.only_new, each.here), reverse=True)
+                found.sort(key=lambda each: each.bytes_in_flight() is None)
+            todo += found
 
     async def _other(self, item: _Item) -> None:
         st, mode = item.st, item.st.st_mode
@@ -339,7 +399,7 @@ class Copy:
             return False
         if not await self.target.make_whole(item.there, item.is_top, st, contents, await reader.xattrs()):
             return False
-        self.count.bytes += len(contents)
+        self._count_bytes(item, len(contents))
         return True
 
     async def _filled(self, item: _Item, reader: Reader) -> None:
@@ -403,6 +463,10 @@ class Copy:
     async def _range(self, item: _Item, reader: Reader, writer: Writer, start: int, end: int | None) -> int:
         """Copy the bytes from `start` to `end`, or to the end of the file. Return the offset that was reached."""
         offset, size_max = start, writer.write_size
+        expected_end = item.st.st_size if end is None else end
+        if self._is_remote and expected_end - start > size_max:
+            tail = (expected_end - 1) // TAIL_BYTES * TAIL_BYTES
+            offset = await self._overlap_blocks(item, reader, writer, start, tail)
         while end is None or offset < end:
             size = size_max if end is None else min(end - offset, size_max)
             data = await reader.read(size, offset)
@@ -410,13 +474,53 @@ class Copy:
                 break
             await writer.write(data, offset)
             offset += len(data)
-            if item.only_new:
-                self._batch_bytes[item.there] += len(data)
-                continue
-            self.count.bytes += len(data)
-            if self.count.bytes - self._reported_bytes >= PROGRESS_BYTES:
-                self._report_progress(item)
+            self._count_bytes(item, len(data))
         return offset
+
+    async def _overlap_blocks(self, item: _Item, reader: Reader, writer: Writer, start: int, end: int) -> int:
+        """Like `_range`, with several blocks in flight. It stops at a short read.
+
+        Writes start in order, since a device or a pipe accepts no other.
+        """
+        reached, block_size = start, writer.write_size
+
+        async def copy_block(offset: int, length: int, previous: anyio.Event, is_read: anyio.Event) -> None:
+            nonlocal reached, end
+            try:
+                data = await reader.read(length, offset)
+                await previous.wait()
+            finally:
+                is_read.set()
+            if len(data) < length:
+                end = min(end, offset)
+            if data and offset == reached:  # otherwise an earlier read has failed or was short
+                reached += len(data)
+                try:
+                    await writer.write(data, offset)
+                except BaseException:
+                    reached = -1  # no later block is written
+                    raise
+                self._count_bytes(item, len(data))
+
+        previous = anyio.Event()
+        previous.set()
+        async with open_window() as window:
+            while start < end:
+                length, is_read = min(block_size, end - start), anyio.Event()
+                window.max_bytes = self._budget.max_bytes()
+                await window.start(partial(copy_block, start, length, previous, is_read), length)
+                start, previous = start + length, is_read
+        return reached
+
+    def _count_bytes(self, item: _Item, length: int) -> None:
+        if self._is_remote:
+            self._budget.record(length)
+        if item.only_new:
+            self._batch_bytes[item.there] += length
+            return
+        self.count.bytes += length
+        if self.count.bytes - self._reported_bytes >= PROGRESS_BYTES:
+            self._report_progress(item)
 
     def _report_progress(self, item: _Item) -> None:
         if self.progress is not None:

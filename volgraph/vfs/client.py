@@ -7,7 +7,7 @@ import errno
 import os
 import warnings
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from threading import get_ident
@@ -265,43 +265,3 @@ def process_umask() -> int:
 def is_mode(mode: int) -> bool:
     """Return whether a mode fits a 32-bit int. `os` raises OverflowError otherwise."""
     return -(1 << 31) <= mode < 1 << 31
-
-
-# --- bounded concurrency ----------------------------------------------------------------------------------------------
-# This overlaps network latency when working on many files of a served volume.
-
-T = TypeVar("T")
-
-CONCURRENCY = 16
-"""The number of items processed concurrently."""
-
-
-async def run_concurrently(work: Callable[[T], Awaitable[object]], items: Sequence[T]) -> None:
-    """Run `work` on each item, starting them in order, `CONCURRENCY` at a time.
-
-    After an error no more items start, and those running finish. The first error is then raised directly, not in an
-    exception group. It gets the notes of the others, which say what was left behind.
-    """
-    left, cancelled = iter(items), anyio.get_cancelled_exc_class()
-    errors: list[BaseException] = []
-
-    async def worker() -> None:
-        try:
-            for item in left:
-                if errors:
-                    return
-                await work(item)
-        except (cancelled, GeneratorExit):
-            raise
-        except BaseException as error:  # includes KeyboardInterrupt, which would stop the loop if a task raised it
-            errors.append(error)
-
-    async with anyio.create_task_group() as group:
-        for _ in range(min(CONCURRENCY, len(items))):
-            group.start_soon(worker)
-    for later in errors[1:]:
-        for note in [*getattr(later, "__notes__", ())]:
-            if note not in getattr(errors[0], "__notes__", ()):
-                errors[0].add_note(note)
-    if errors:
-        raise errors[0]

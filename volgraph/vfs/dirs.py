@@ -1,16 +1,18 @@
-"""Directory listings, with and without attributes."""
+"""Directory listings, with and without attributes, and the traversal of a tree."""
 
 from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import AnyStr, Generic, TypeVar
 
 from volgraph.graph import NULL_GFID, Entry, Fd, Gfid, Iatt, Loc, Stat, fail
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.features import features_of
+from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, open_window, run_concurrently
 
 from .client import Caller
 from .resolver import PathResolver
@@ -153,15 +155,14 @@ async def with_attributes(caller: Caller, directory: Gfid) -> Listed[tuple[bytes
     an offline disk, only the type is known.
     """
     listed, paths = await entries(caller, directory), PathResolver(caller)
-    concurrency = CONCURRENT_LOOKUPS if caller.has_remote else 1
     found: dict[bytes, Iatt | None] = {entry.name: entry.iatt for entry in listed.entries}
     unknown = [entry for entry in listed.entries if entry.iatt is None or entry.iatt.gfid == NULL_GFID]
-    for start in range(0, len(unknown), concurrency):
-        part = unknown[start : start + concurrency]
-        work = [_attributes_of(paths, directory, entry) for entry in part]
-        lookups: Sequence[Awaitable[Iatt | None]] = work if concurrency == 1 else [*map(caller.graph.tasks.start, work)]
-        for entry, answer in zip(part, lookups, strict=True):
-            found[entry.name] = await answer
+
+    async def look_up(entry: Entry) -> None:
+        found[entry.name] = await _attributes_of(paths, directory, entry)
+
+    if unknown:
+        await run_concurrently(look_up, unknown, CONCURRENT_LOOKUPS if caller.has_remote else 1)
     return Listed([(name, iatt) for name, iatt in found.items() if iatt is not None], listed.error)
 
 
@@ -173,3 +174,59 @@ async def _attributes_of(paths: PathResolver, directory: Gfid, entry: Entry) -> 
         if error.errno not in (errno.EIO, errno.ENOTCONN, *DAMAGED, *UNUSABLE):
             raise
         return TypeOnlyIatt(entry.gfid or NULL_GFID, Stat(entry.kind << 12, st_nlink=0), why=error.errno or errno.EIO)
+
+
+# --- traversal --------------------------------------------------------------------------------------------------------
+# Depth first, for copies and removals. One window serves the whole tree, so neither its depth nor its width multiplies
+# the open files or the bytes in flight.
+
+ENTRIES_IN_FLIGHT = 32
+"""Each entry may hold a file open on every brick of a server, which may be limited to 1,024 open files."""
+
+
+@define(eq=False)
+class _Node(Generic[T]):
+    entry: T
+    parent: _Node[T] | None
+    unfinished: int = 0
+    """The number of children that have not been left yet."""
+
+
+async def traverse(
+    top: T,
+    enter: Callable[[T], Awaitable[Sequence[T]]],
+    leave: Callable[[T], Awaitable[object]],
+    concurrent: bool,
+    size: Callable[[T], int | None] = lambda entry: 0,
+    max_bytes: Callable[[], int] = lambda: BYTES_IN_FLIGHT,
+) -> None:
+    """Call `enter` for each entry, which returns its children, and `leave` once all of those have been left.
+
+    Siblings start in order. If `concurrent` is set, entries overlap while their sizes add up to at most `max_bytes`. An
+    entry whose size is None runs alone, in the caller's task.
+
+    After an error, running work finishes and no other entry is entered. The ancestors of a failed entry are not left.
+    """
+    todo = [_Node(top, None)]
+
+    async def visit(node: _Node[T]) -> None:
+        children = await enter(node.entry)
+        node.unfinished = len(children)
+        todo.extend(_Node(child, node) for child in reversed(children))
+        while not node.unfinished:
+            await leave(node.entry)
+            if node.parent is None:
+                return
+            node = node.parent
+            node.unfinished -= 1
+
+    async with open_window(ENTRIES_IN_FLIGHT if concurrent else 1) as window:
+        while todo:
+            node = todo.pop()
+            if concurrent and (length := size(node.entry)) is not None:
+                window.max_bytes = max_bytes()
+                await window.start(partial(visit, node), length)
+                await window.wait_until(lambda: bool(todo))
+            else:
+                await window.wait_for_all()
+                await visit(node)

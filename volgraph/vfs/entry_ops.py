@@ -15,16 +15,12 @@ from volgraph.graph import ROOT_GFID, Iatt, fail
 from ..errors import StrPath, at_path, retry_stale, retry_stale_pair
 from . import dirs
 from .attr_ops import VolumeAttributes
-from .client import is_mode, run_concurrently
+from .client import is_mode
 from .dirs import DirEntry
 from .resolver import ENCODING, ERRORS, as_bytes, as_given
 
 NO_OBJECT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 """The errors that mean a path does not resolve to anything."""
-
-
-def _raise(error: OSError) -> None:
-    raise error
 
 
 class VolumeEntries(VolumeAttributes):
@@ -311,13 +307,14 @@ class VolumeEntries(VolumeAttributes):
         if not mode_bits.S_ISDIR(st.st_mode):
             raise at_path(fail(errno.ENOTDIR), self._caller.named(path))
         top = "/" if st.st_ino == ROOT_GFID.ino else os.fsdecode(path)  # a path such as `/a/..` means the root too
-        # a vanished directory may have been renamed
-        async for above, _, others in self.walk(top, topdown=False, onerror=_raise):
-            files = [os.path.join(above, name) for name in others]
-            if self._caller.has_remote:
-                await run_concurrently(self.unlink, files)
-            else:
-                for file in files:
-                    await self.unlink(file)
-            if above.strip("/"):
-                await self.rmdir(above)
+
+        async def enter(entry: tuple[str, bool]) -> list[tuple[str, bool]]:
+            where, is_dir = entry
+            return [(each.path, each.is_dir()) async for each in self.scandir(where)] if is_dir else []
+
+        async def remove(entry: tuple[str, bool]) -> None:
+            where, is_dir = entry
+            if where.strip("/"):
+                await (self.rmdir if is_dir else self.unlink)(where)
+
+        await dirs.traverse((top, True), enter, remove, self._caller.has_remote)

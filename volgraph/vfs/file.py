@@ -148,8 +148,8 @@ class File(Unpicklable):
     async def pwrite(self, data: Buffer, offset: int) -> int:
         """Write all of `data` at `offset`, or at the end in append mode. Return its length in bytes.
 
-        The position does not change. Large data is written in several fops, so after an error such as ENOSPC part of it
-        may have been written.
+        The position does not change. Large data is written in several fops, one after another, so after an error such
+        as ENOSPC a prefix of it may have been written.
         """
         self._check(self._mode.writable, offset)
         view = octets(data)

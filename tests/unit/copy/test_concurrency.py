@@ -12,10 +12,11 @@ from tests.support.protocol.distance import FarHosts
 from tests.support.protocol.round_trips import rounds
 from volgraph import testing
 from volgraph.graph import Graph, Translator, fail
+from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, run_concurrently
 from volgraph.translators import Client, DelayGen, Memory, Server, Unify
-from volgraph.vfs import client as run_concurrently
+from volgraph.vfs.dirs import ENTRIES_IN_FLIGHT
 
-FILES = {f"{number:02}": b"%d" % number * 100 for number in range(48)}
+FILES = {f"{number:02}": b"%d" % number * 100 for number in range(96)}
 
 
 class Watching(Translator):
@@ -74,7 +75,7 @@ def test_the_waits_overlap(tree):
     async def main():
         async with far() as (vol, brick):
             assert await rounds(vol.copy_in(tree, "/tree")) < len(FILES)
-            assert brick.most == run_concurrently.CONCURRENCY
+            assert brick.most == ENTRIES_IN_FLIGHT
             assert await rounds(vol.copy_out("/tree", tree.parent / "back")) < len(FILES)
             assert await rounds(vol.rmtree("/tree")) < len(FILES)
             assert await vol.listdir("/") == []
@@ -105,7 +106,7 @@ def test_after_an_error_the_begun_files_are_finished_and_no_more_begin(tree):
             found = await copied(vol)
             assert found.items() <= FILES.items()
             assert "15" in found
-            assert found.keys().isdisjoint(("03", "47"))
+            assert found.keys().isdisjoint(("03", "95"))
 
     testing.run(main, seed=0)
 
@@ -133,21 +134,6 @@ def test_the_bytes_of_a_file_that_is_copied_again_count_once(tree):
     testing.run(main, seed=0)
 
 
-def test_the_first_error_has_the_notes_of_all():
-    async def work(name):
-        await anyio.sleep(len(name))
-        error = fail(errno.ENOTCONN, name)
-        error.add_note(f"{name} is left incomplete")
-        raise error
-
-    async def main():
-        with pytest.raises(OSError, match="'a'") as raised:
-            await run_concurrently.run_concurrently(work, ["a", "bb"])
-        assert raised.value.__notes__ == ["a is left incomplete", "bb is left incomplete"]
-
-    testing.run(main, seed=0)
-
-
 def test_a_file_that_finds_no_room_beside_others_is_copied_alone(tree):
     async def main():
         async with far() as (vol, brick):
@@ -160,7 +146,7 @@ def test_a_file_that_finds_no_room_beside_others_is_copied_alone(tree):
 
 def test_long_files_are_copied_alone(tmp_path):
     for name in "ab":
-        (tmp_path / name).write_bytes(b"x" * 300_000)
+        (tmp_path / name).write_bytes(b"x" * BYTES_IN_FLIGHT)
 
     async def main():
         async with far() as (vol, brick):
@@ -196,7 +182,7 @@ def test_files_that_are_made_at_once_take_turns_on_the_disks_of_a_unify():
         names, *disks = (DelayGen(name, [Memory(f"{name}-disk")], delay_percentage=100) for name in ("names", "a", "b"))
         pool = Unify("pool", disks, namespace=names, scheduler="rr")
         async with volgraph.open(pool, seams=testing.simulated(1), wait=100) as vol:
-            await run_concurrently.run_concurrently(vol.mknod, [f"/f{number}" for number in range(16)])
+            await run_concurrently(vol.mknod, [f"/f{number}" for number in range(16)])
             return [sum(path.startswith("/f") for path in disk.child.image()) for disk in disks]
 
     assert testing.run(main, seed=0).value == [8, 8]
