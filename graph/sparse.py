@@ -1,17 +1,20 @@
 """Copy file contents so that holes stay holes, in a time that depends on the data and not on the apparent size.
 
-`copy_sparse` copies between two files. Its halves, `SparseReader` and `write_sparse`, serve where the other side is a
-stream. A file without zeros costs no fop beyond its reads and writes.
+`copy_sparse` copies between two files. `SparseReader` and `write_sparse` serve where the other side is a stream.
+A file without zeros costs no fop beyond its reads and writes.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterable
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from itertools import groupby
 
+from .graph import children_first
 from .helpers import read_in_full, write_in_full
-from .runtime.tasks import checkpoint
+from .runtime.concurrency import BYTES_IN_FLIGHT, CONCURRENCY, open_window, run_concurrently
 from .translator import Translator
 from .types import SEEK_DATA, Buffer, Call, Fd
 
@@ -38,16 +41,23 @@ async def next_data(files: Iterable[tuple[Translator, Call, Fd]], offset: int, l
     return max(offset, limit)
 
 
+def _has_server(node: Translator) -> bool:
+    return any(below.remote for below in children_first(node))
+
+
 class SparseReader:
     """An async iterator of `(offset, data)` over a file from `offset` up to `size`. The gaps are holes.
 
     The last byte is always read, because `seek` does not distinguish a final hole from a truncation. So after the
     iteration, `offset` equals `size` unless the file is shorter.
+
+    From a server, up to `BYTES_IN_FLIGHT` are read ahead concurrently. A step that has failed may be repeated.
     """
 
     def __init__(self, node: Translator, call: Call, fd: Fd, size: int, offset: int = 0) -> None:
         self._file, self._size = (node, call, fd), size
         self._may_be_in_hole = False
+        self._ahead: deque[tuple[int, bytes]] = deque()
         self.offset = offset
         """The end of the last piece."""
 
@@ -55,17 +65,28 @@ class SparseReader:
         return self
 
     async def __anext__(self) -> tuple[int, bytes]:
-        start = self.offset
-        if start >= self._size:
+        if not self._ahead and self.offset < self._size:
+            await self._read_ahead()
+        if not self._ahead:
             raise StopAsyncIteration
-        await checkpoint()  # bricks that never suspend would starve other tasks
-        if self._may_be_in_hole:
-            start = await next_data([self._file], start, self._size - 1)
-        data = bytes(await read_in_full(*self._file, min(PIECE_BYTES, self._size - start), start))
-        if not data:
-            raise StopAsyncIteration
+        start, data = self._ahead.popleft()
         self.offset, self._may_be_in_hole = start + len(data), data.endswith(ZERO_PAGE)
         return start, data
+
+    async def _read_ahead(self) -> None:
+        start, length, pieces = self.offset, PIECE_BYTES, dict[int, bytes]()
+        if self._may_be_in_hole:
+            start = await next_data([self._file], start, self._size - 1)
+        elif start and _has_server(self._file[0]):  # the first piece shows whether the file begins with a hole
+            length = BYTES_IN_FLIGHT
+
+        async def read(offset: int) -> None:
+            pieces[offset] = bytes(await read_in_full(*self._file, min(PIECE_BYTES, self._size - offset), offset))
+
+        await run_concurrently(read, range(start, min(start + length, self._size), PIECE_BYTES))
+        while data := pieces.get(start):  # a short read ends the sequence
+            self._ahead.append((start, data))
+            start += len(data)
 
 
 async def write_sparse(node: Translator, call: Call, fd: Fd, data: Buffer, offset: int, old: bytes = b"") -> None:
@@ -89,6 +110,35 @@ def _differing_runs(new: bytes, old: bytes, offset: int) -> list[slice]:
     return [slice(run[0].start, run[-1].stop) for run in runs]
 
 
+async def for_each_piece(
+    files: Sequence[tuple[Translator, Call, Fd]],
+    size: int,
+    work: Callable[[int, int], Awaitable[bool]],
+    nodes: Iterable[Translator],
+    progress: Callable[[int], object] = lambda length: None,
+) -> None:
+    """Call `work` with the offset and length of each piece up to `size`. It returns whether a hole may follow.
+
+    What all `files` then report as a hole is skipped, except for the last byte, which reveals a truncation. Elsewhere
+    the pieces overlap if one of the `nodes` involves a server. `progress` receives each step's length, including holes.
+    """
+    overlaps = size > PIECE_BYTES and any(map(_has_server, nodes))
+    offset, may_be_in_hole = 0, False
+
+    async def step(start: int, length: int, skipped: int) -> None:
+        nonlocal may_be_in_hole
+        may_be_in_hole = await work(start, length)
+        progress(skipped + length)
+
+    async with open_window(CONCURRENCY if overlaps else 1) as window:
+        while offset < size:
+            start = await next_data(files, offset, size - 1) if may_be_in_hole else offset
+            length = min(PIECE_BYTES, size - start)
+            await window.start(partial(step, start, length, start - offset), length)
+            await window.wait_until(lambda: not may_be_in_hole)
+            offset = start + length
+
+
 async def copy_sparse(
     source: Translator,
     target: Translator,
@@ -100,12 +150,18 @@ async def copy_sparse(
 ) -> bool:
     """Copy `size` bytes to an empty file. Return False if the source is shorter; the rest of the copy is then zeros.
 
-    `progress` receives the length of each step, including holes.
+    The target has its full size from the start, so it must stay hidden until this returns. `progress` receives the
+    length of each step, including holes.
     """
-    await target.ftruncate(call, target_fd, size)
-    done = 0
-    async for offset, data in SparseReader(source, call, source_fd, size):
+    is_whole = True
+
+    async def copy_piece(offset: int, length: int) -> bool:
+        nonlocal is_whole
+        data = bytes(await read_in_full(source, call, source_fd, length, offset))
+        is_whole &= len(data) == length
         await write_sparse(target, call, target_fd, data, offset)
-        progress(offset + len(data) - done)
-        done = offset + len(data)
-    return done == size
+        return len(data) < length or data.endswith(ZERO_PAGE)
+
+    await target.ftruncate(call, target_fd, size)
+    await for_each_piece([(source, call, source_fd)], size, copy_piece, (source, target), progress)
+    return is_whole

@@ -31,6 +31,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import LocalDisk, MigrationProgress, MigrationReport, Unmoved, find
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, CONCURRENCY, open_window
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, refusal
 
@@ -342,8 +343,8 @@ class Rescue:
 
 # --- drain and balance ------------------------------------------------------------------------------------------------
 
-CONCURRENT_MIGRATIONS = 4
-"""Number of files that migrate concurrently."""
+LARGE_MIGRATIONS = 4
+"""Number of large files that migrate concurrently. Each has `BYTES_IN_FLIGHT`, and first waits for its mtime to age."""
 
 EVEN = 0.05
 """`balance` stops when no child's usage exceeds the overall usage by more than this fraction of its size."""
@@ -515,14 +516,12 @@ class Migrator:
     moved: MigrationReport = field(factory=MigrationReport)
     always_run_passes: bool = False
     """Run the migration passes even if the first scan finds nothing: a client may be creating a file right now."""
-    concurrency: int = CONCURRENT_MIGRATIONS
+    concurrency: int = CONCURRENCY
     """Number of concurrent migrations. `balance` uses 1, as each decision depends on the previous move."""
     _linked: dict[Gfid, list[File]] = field(factory=dict)
     """Hard-linked files for which not all names have been seen yet."""
     _has_raced: bool = False
     """In this pass a client has changed the names of a file that was to migrate."""
-    _ended: OSError | None = None
-    """The error that ended the migration."""
     _listed: dict[Gfid, int | None] = field(factory=dict)
     """The mtime of each directory just before it was listed; None if the directory is gone."""
 
@@ -575,21 +574,15 @@ class Migrator:
     async def _move_all(self, migration_lock: MigrationLock) -> list[Unmoved]:
         """Run one pass, and return the entries that need a heal. Stop early if the lock on the child is lost."""
         self._linked.clear()
-        room, inconsistent = anyio.Semaphore(self.concurrency), list[Unmoved]()
-        async with anyio.create_task_group() as group, aclosing(self._files()) as files:
-            try:
-                async for file in files:
-                    if self._ended or not migration_lock.holds:
-                        break
-                    if isinstance(file, Unmoved):
-                        inconsistent.append(file)
-                    elif names := self._all_names(file):
-                        await room.acquire()  # acquire a slot before the target is chosen
-                        group.start_soon(self._move, migration_lock, names, room)
-            except OSError as error:  # otherwise the task group would wrap it in an exception group
-                self._ended = self._ended or error
-        if self._ended is not None:
-            raise self._ended
+        inconsistent, max_bytes = list[Unmoved](), LARGE_MIGRATIONS * BYTES_IN_FLIGHT
+        async with open_window(self.concurrency, max_bytes=max_bytes) as window, aclosing(self._files()) as files:
+            async for file in files:
+                if not migration_lock.holds:
+                    break
+                if isinstance(file, Unmoved):
+                    inconsistent.append(file)
+                elif names := self._all_names(file):
+                    await window.start(partial(self._move, migration_lock, names), min(file.size, BYTES_IN_FLIGHT))
         for names in self._linked.values():
             self._skip(names[0], NamesChanged())
         return inconsistent
@@ -618,7 +611,7 @@ class Migrator:
         names.append(file)
         return self._linked.pop(file.gfid) if len(names) == file.links else []
 
-    async def _move(self, migration_lock: MigrationLock, names: Sequence[File], room: anyio.Semaphore) -> None:
+    async def _move(self, migration_lock: MigrationLock, names: Sequence[File]) -> None:
         file = names[0]
         try:
             await self._move_to_first(migration_lock, names)
@@ -626,11 +619,9 @@ class Migrator:
             self._skip(file, reason)
         except OSError as error:
             if State.UP is not self.members.namespace.state or self.source not in self.members.children_up:
-                self._ended = self._ended or error
-            elif migration_lock.holds:  # otherwise the next pass retries it
+                raise
+            if migration_lock.holds:  # otherwise the next pass retries it
                 self.moved.left.append(Unmoved(file.path, error.strerror or str(error)))
-        finally:
-            room.release()
         self.report(self.moved)
 
     def _skip(self, file: File, reason: CannotMigrate) -> None:
@@ -640,16 +631,24 @@ class Migrator:
     async def _move_to_first(self, migration_lock: MigrationLock, names: Sequence[File]) -> None:
         """Migrate a file to the first candidate that accepts it."""
         first_error: OSError | None = None
+        counted = 0
+
+        def copied(length: int) -> None:
+            nonlocal counted
+            counted += length
+            self.moved.bytes += length
+            self.report(self.moved)
+
         targets = await self.targets(names[0])
         if targets and await has_replica_conflict(self.source, names[0].gfid):
             raise CannotMigrate(f"its replicas in {self.source.name} conflict; run heal to resolve that")
         for target in targets:
-            before = self.moved.bytes
-            relocation = Migration(migration_lock, names[0].gfid, [file.loc for file in names], target, self._copied)
+            counted = 0
+            relocation = Migration(migration_lock, names[0].gfid, [file.loc for file in names], target, copied)
             try:
                 await relocation.run()
             except OSError as error:
-                self.moved.bytes = before
+                self.moved.bytes -= counted
                 if error.errno not in NEXT_TARGET or self.source.state is not State.UP:
                     raise
                 first_error = first_error or error
@@ -659,10 +658,6 @@ class Migrator:
             return
         if first_error is not None:
             raise first_error
-
-    def _copied(self, count: int) -> None:
-        self.moved.bytes += count
-        self.report(self.moved)
 
     async def _files(self) -> AsyncGenerator[File | Unmoved, None]:
         """Yield the child's files, and a `Unmoved` for each entry that disagrees with the namespace."""

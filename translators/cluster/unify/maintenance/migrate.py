@@ -21,7 +21,6 @@ from enum import StrEnum
 from functools import partial
 
 import anyio
-import anyio.lowlevel
 
 from volgraph.graph import (
     ROOT_LOC,
@@ -39,7 +38,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.helpers import entries_of, read_in_full
-from volgraph.graph.sparse import PIECE_BYTES, ZERO_PAGE, copy_sparse, next_data, write_sparse
+from volgraph.graph.sparse import PIECE_BYTES, ZERO_PAGE, copy_sparse, for_each_piece, next_data, write_sparse
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
 from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS
@@ -150,15 +149,17 @@ class Copy:
             return
         source, target = (self.source, self.call, self.fd), (self.target, self.call, self.made)
         await self.target.ftruncate(self.call, self.made, size)
-        self.is_whole, offset = True, 0
-        while offset < size:
-            await anyio.lowlevel.checkpoint()  # bricks that never suspend would starve other tasks
-            length = min(PIECE_BYTES, size - offset)
+        self.is_whole = True
+        has_holes = size > PIECE_BYTES and (await self.state()).blocks * 512 < size
+
+        async def update_piece(offset: int, length: int) -> bool:
             if not await self._is_equal(offset, length):
                 data = await read_in_full(*source, length, offset)
                 self.is_whole &= len(data) == length
                 await write_sparse(*target, data, offset, old=bytes(await read_in_full(*target, length, offset)))
-            offset = await next_data((source, target), offset + length, size - 1)  # the last byte reveals a truncation
+            return has_holes
+
+        await for_each_piece((source, target), size, update_piece, (self.source, self.target))
 
     async def _is_equal(self, offset: int, length: int) -> bool:
         one, other = await range_checksums((self.source, self.target), self.call, self.fd, offset, length)
