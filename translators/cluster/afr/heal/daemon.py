@@ -13,7 +13,7 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cache, partial
-from itertools import product
+from itertools import islice, product
 from traceback import extract_tb
 from typing import TypeAlias, TypeVar
 
@@ -34,6 +34,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 from volgraph.graph.healing import Conflict, HealCode, HealItem, HealReport, NameChange, NamedPath
+from volgraph.graph.runtime.concurrency import CONCURRENCY, run_concurrently
 
 from ..changelog import ZEROS, Kind, Update
 from ..listing import PARKED_PREFIX
@@ -81,6 +82,7 @@ from .renames import (
 from .replica_count import NumberOfCopies, give_up_unfinished, remove_surplus, want_copies
 from .resync import after_full_heal, before_full_heal
 from .scheduler import HealPipeline, HealQueue
+from .scrub import GROUP_MAX, bytes_to_read, can_overlap_comparisons, compare_group
 from .throttle import HealProgress, Throttle
 
 # --- containing unexpected exceptions ---------------------------------------------------------------------------------
@@ -175,6 +177,8 @@ class HealSweep(Run):
     """Objects that are unhealed only because other directories must be healed first."""
     stuck: set[Gfid] = field(factory=set)
     """Directories that are unhealed for any other reason."""
+    unconfirmed: set[Gfid] = field(factory=set)
+    """Objects that the concurrent comparison of a scrub has left to be healed alone."""
     progressed: bool = False
     """True if the current pass has made progress, even on a part of an object."""
     met_other_healer: bool = False
@@ -354,12 +358,24 @@ class HealDaemon:
             return error.errno in (*DAMAGED, errno.EIO, errno.EXDEV, errno.EACCES)
 
         children = afr.replicas.children_up if on is None else [afr.children[child] for child in sorted(on)]
-        async for directory in walk(children, afr.replicas.own_call(), skips=skips):
+        next_level, seen = {ROOT_GFID: 0}, {ROOT_GFID}
+
+        async def list_directory(gfid: Gfid) -> None:
+            directory = await anext(walk(children, afr.replicas.own_call(), gfid, skips))
+            below = {
+                iatt.gfid: bytes_to_read(iatt) for iatt in directory.objects if iatt.is_dir and iatt.gfid not in seen
+            }
+            next_level.update(below)
+            seen.update(below)
             everything = {iatt.gfid for iatt in directory.objects}
-            found |= everything
+            found.update(everything)
             for child, entries in directory.listings.items() if afr.choice.shared else ():
                 if {entry.iatt.gfid for entry in entries if entry.iatt is not None} < everything:
                     lacking[directory.gfid] = lacking.get(directory.gfid, frozenset()) | {afr.replicas.index[child]}
+
+        while next_level:
+            level, next_level = next_level, {}
+            await run_concurrently(list_directory, level, CONCURRENCY if afr.servers else 1, size=level.__getitem__)
         self.lacking = lacking
         return found
 
@@ -378,7 +394,7 @@ class HealDaemon:
         """Heal one object, or all if `gfid` is None, until a pass makes no more progress.
 
         Heals run one at a time, since concurrent ones would only contend for each other's locks. A scrub may take days,
-        so it yields to waiting heals after each object.
+        so it yields to waiting heals after each object, or group of small ones.
 
         - `policy` is the operator's decision about the entry `name` of directory `gfid`, or about all split-brains.
         - `on_healed` is called with each object as soon as it is healed. The report lists at most `listed` of them.
@@ -665,11 +681,34 @@ class HealDaemon:
                     if comparison is not None:
                         await self._yield_to_waiters()
                         await comparison.reached(each)
+                        if await self._confirm_in_sync(each, run, queue):
+                            continue
                     await self._heal_one(each, run, queue)
                 elif queue.small:
                     await self._heal_batch(run, queue)
         if self.afr.replicas.generation != generation:  # membership changed, which is all that some objects wait for
             run.progressed = True
+
+    async def _confirm_in_sync(self, first: Gfid, run: HealSweep, queue: HealQueue) -> bool:
+        """Compare `first` and the next objects concurrently, and dequeue those in sync. Return whether `first` is.
+
+        The others keep their places in the queue, so the scrub cursor never passes an unfinished object.
+        """
+
+        def is_untried(gfid: Gfid) -> bool:
+            return gfid not in run.unconfirmed and gfid not in run.outcome and gfid not in run.suspicious
+
+        if not is_untried(first) or not can_overlap_comparisons(self.afr, run):
+            return False
+        group = [first, *filter(is_untried, islice(queue.alone, GROUP_MAX - 1))]
+        in_sync = await compare_group(self.afr, run, group)
+        for gfid, is_confirmed in in_sync.items():
+            if is_confirmed:
+                queue.forget([gfid])
+                run.note(Result.NOTHING, HealItem(gfid))
+            else:
+                run.unconfirmed.add(gfid)
+        return in_sync.get(first, False)
 
     async def _heal_batch(self, run: HealSweep, queue: HealQueue) -> None:
         """Heal a batch of small files."""
