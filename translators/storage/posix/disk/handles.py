@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import errno
 import os
+import resource
 import stat as mode_bits
 from collections import OrderedDict, deque
 from contextlib import suppress
 from functools import lru_cache
+from weakref import WeakSet
 
 from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
@@ -29,6 +31,7 @@ STAGED = b".handle"
 
 DIRECTORIES_MAX = 256
 """The maximum number of directories kept open."""
+DIRECTORIES_MIN = 8
 EVICTED_MAX = 16
 """The number of evicted directories whose descriptors stay open. A single fop evicts fewer."""
 NAMES_MAX = 8192
@@ -181,9 +184,19 @@ class Handles:
             return
 
 
+_caches: WeakSet[Directories] = WeakSet()
+"""The directory caches of all running bricks in this process."""
+
+
+def _cache_capacity() -> int:
+    """Return how many directories one brick may keep open. All share a third of the process's limit on open files."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return max(DIRECTORIES_MIN, min(DIRECTORIES_MAX, limit // 3 // max(len(_caches), 1)))
+
+
 @define(eq=False)
 class Directories:
-    """An LRU cache of up to `DIRECTORIES_MAX` open directories, by gfid. The root always stays open.
+    """An LRU cache of open directories, by gfid (see `_cache_capacity`). The root always stays open.
 
     A directory that this user may not read is opened with O_PATH, which is enough to reach its entries.
     """
@@ -198,6 +211,9 @@ class Directories:
     paths: dict[Gfid, bytes] = field(factory=dict, init=False)
     """The kernel's path for each open directory when its handle was last verified."""
     _evicted: deque[int] = field(factory=deque, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        _caches.add(self)
 
     def readable(self, fd: int) -> bool:
         """Return whether xattrs can be read through the descriptor, which is several times faster than by path."""
@@ -214,7 +230,7 @@ class Directories:
     def add(self, gfid: Gfid, fd: int) -> None:
         self.drop(gfid)
         self._open[gfid] = fd
-        if len(self._open) > DIRECTORIES_MAX:
+        while len(self._open) > _cache_capacity():
             self.drop(next(iter(self._open)))
 
     def drop(self, gfid: Gfid) -> None:
@@ -255,6 +271,7 @@ class Directories:
             self._verified.pop(place, None)
 
     def close(self) -> None:
+        _caches.discard(self)
         while self._open:
             self.disk.close(self._open.popitem()[1])
         while self._evicted:
