@@ -1,11 +1,15 @@
 """Commands that copy a file between real bricks keep its holes, and do not read them."""
 
 import os
+import signal
+import subprocess
+import sys
 
 import pytest
 
 import volgraph
 from tests.support.commands import command
+from tests.support.waiting import HANG_SECONDS
 
 SIZE = 1 << 38
 OFFSETS = range(SIZE // 2, SIZE // 2 + (16 << 20), 1 << 20)
@@ -58,3 +62,51 @@ def test_conflict_copy_keeps_holes(tmp_path, same_gfid):
         (copy,) = (tmp_path / name).glob("image.conflict-*")
         assert_is_image(copy, b"b")
         assert_is_image(tmp_path / name / "image", b"a")
+
+
+def test_init_does_not_read_holes(tmp_path):
+    (tmp_path / "a").mkdir()
+    with (tmp_path / "a/image").open("wb") as file:
+        write_image(file, b"data")
+
+    assert command("init", "v.vol", "a", "b", cwd=tmp_path).returncode == 0
+    assert_is_image(tmp_path / "b/image", b"data")
+
+
+TERMINATED_WHILE_COMPARING = """
+import os, signal, sys
+from volgraph.command import main
+from volgraph.translators.cluster.afr.heal import compare
+
+blocks = 0
+
+async def without_holes(files, offset, limit):
+    global blocks
+    blocks += 1
+    if blocks == 3:
+        print("terminating", flush=True)
+        os.kill(os.getpid(), signal.SIGTERM)
+    if blocks == 100:
+        os._exit(99)
+    return offset
+
+compare.next_data = without_holes
+sys.exit(main(sys.argv[1:]))
+"""
+
+
+@pytest.mark.parametrize("words", [("--verify", "v.vol"), ("--resolve", "source=a", "v.vol:/image")])
+def test_sigterm_stops_the_comparison_of_a_huge_file(tmp_path, words):
+    with volgraph.open_sync(spec(tmp_path, "afr")) as volume:
+        volume.write_bytes("/image", b"old")
+    for name in "ab":
+        with (tmp_path / name / "image").open("wb") as file:
+            write_image(file, name.encode())
+    if "--resolve" in words:
+        assert command("heal", "--verify", "v.vol", cwd=tmp_path).returncode != 0
+
+    line = [sys.executable, "-c", TERMINATED_WHILE_COMPARING, "heal", *words]
+    done = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_SECONDS)
+
+    assert "terminating" in done.stdout
+    assert done.returncode in (-signal.SIGTERM, 128 + signal.SIGTERM)

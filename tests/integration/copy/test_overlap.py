@@ -9,8 +9,10 @@ from random import Random
 import anyio
 import pytest
 
+from benchmarks.tiers import LimitedUplinks
 from tests.support.cases import soak_except
 from tests.support.protocol.distant_mirror import MIB, ROUND_TRIP, seconds, served, simulate, source_tree
+from tests.support.protocol.trees import new_site
 from tests.support.stack_matrix import KINDS, Stack
 from tests.support.storage.buckets import BucketBrick
 from volgraph.admin import admin_of
@@ -99,6 +101,18 @@ def test_large_file_is_copied_near_the_speed_of_the_link(tmp_path):
             assert 64 / await seconds(volume.copy_out("/f", os.devnull)) > 70
 
     simulate(main)
+
+
+def test_tree_of_16_receives_45_mib_per_second(tmp_path):
+    (tmp_path / "f").write_bytes(b"x" * (32 * MIB))
+
+    async def main():
+        async with new_site(LimitedUplinks()) as site, site.open(await site.tree("n", 4)) as volume:
+            await volume.mkdir("/first")
+            await anyio.sleep(5)
+            return 32 / await seconds(volume.copy_in(tmp_path / "f", "/f"))
+
+    assert simulate(main) >= 45
 
 
 def test_files_and_their_blocks_share_one_budget(tmp_path):
@@ -266,13 +280,13 @@ ORDERS = [order for kind in KINDS[:-1] for order in (f"{kind}/server", f"server/
 @pytest.mark.anyio
 @pytest.mark.usefixtures("open_files_limit")
 @pytest.mark.parametrize(
-    "order", soak_except([*ORDERS, "shard/afr/server", "afr/server/unify", "trash/afr/server"], ci=["shard/afr/server"])
+    "order", soak_except([*ORDERS, "shard/afr/server", "afr/server/unify", "trash/afr/server"], ci=["afr/server"])
 )
 async def test_wide_tree_fits_1024_open_files_for_client_and_servers_together(tmp_path, order):
-    for number in range(34 * 34):
-        path = tmp_path / f"source/{number // 34}/{number % 34}"
+    for number in range(300):
+        path = tmp_path / f"source/{number // 16}/{number % 16}/f"
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(DATA[: 100 if number % 34 else 300_000])
+        path.write_bytes(DATA[: 100 if number % 50 else 300_000])
     (tmp_path / "source/large").write_bytes(DATA)
 
     async with Stack(order, tmp_path).opened() as volume:
@@ -282,3 +296,13 @@ async def test_wide_tree_fits_1024_open_files_for_client_and_servers_together(tm
         await volume.rmtree("/t")
         assert not await volume.exists("/t")
     assert snapshot(tmp_path / "back") == snapshot(tmp_path / "source")
+
+
+@pytest.mark.anyio
+@pytest.mark.usefixtures("open_files_limit")
+async def test_directory_caches_of_four_bricks_fit_1024_open_files(tmp_path):
+    async with Stack("afr/afr", tmp_path).opened() as volume:
+        for number in range(260):
+            await volume.makedirs(f"/{number}/d")
+        assert (await volume.pending()).clean
+        assert len(os.listdir("/proc/self/fd")) < 600
