@@ -157,7 +157,12 @@ async def copy_sparse(
 
     async def copy_piece(offset: int, length: int) -> bool:
         nonlocal is_whole
-        data = bytes(await read_in_full(source, call, source_fd, length, offset))
+        data = b""
+        while len(data) < length:  # a child may report the end of the file too early
+            more = await read_in_full(source, call, source_fd, length - len(data), offset + len(data))
+            if not more:
+                break
+            data += more
         is_whole &= len(data) == length
         await write_sparse(target, call, target_fd, data, offset)
         return len(data) < length or data.endswith(ZERO_PAGE)
