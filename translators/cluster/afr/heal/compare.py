@@ -46,6 +46,13 @@ class Comparison:
     """Groups of identical copies, ordered by their lowest child index."""
     whole: frozenset[int]
     """The copies of which every other copy is a prefix. Empty if the contents diverge."""
+    truncated: frozenset[int] = frozenset()
+    """See `newer_and_shorter`."""
+
+    @property
+    def superseding(self) -> frozenset[int]:
+        """The copies that may replace all others without the loss of a version."""
+        return frozenset() if self.truncated else self.whole
 
     @property
     def alike(self) -> bool:
@@ -59,25 +66,34 @@ class Comparison:
 
 
 async def compare_bytes(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) -> Comparison:
-    """Compare the contents of the given file of each replica. The gfids may differ.
+    """Compare the contents of the given file of each replica. The gfids may differ."""
+    groups, ended = [frozenset(files)], list[frozenset[int]]()
+    offset, have_diverged = 0, False
+    for size in sorted({iatt.size for iatt in files.values()}):
+        rest = {child: iatt for child, iatt in files.items() if iatt.size >= size}
+        while offset < size and len(groups) < len(rest):
+            await checkpoint()
+            length = min(BLOCK_BYTES, size - offset)
+            groups = [
+                part for each in groups for part in await group_by_contents(afr, call, rest, each, offset, length)
+            ]
+            if len(groups) < len(rest):
+                offset = await _skip_holes(afr, call, rest, offset + length, size - 1)
+        have_diverged |= len(groups) > 1
+        longer = {child for child, iatt in rest.items() if iatt.size > size}
+        ended += [group - longer for group in groups if group - longer]
+        groups = [group & longer for group in groups if group & longer]
+    whole = ended[-1] if ended and not have_diverged else frozenset()
+    return Comparison(sorted(ended, key=min), whole, newer_and_shorter(files))
 
-    A file that is a prefix of another counts as unfinished: it has no data of its own.
-    """
-    groups = [frozenset(files)] if files else []
-    size, offset = min((iatt.size for iatt in files.values()), default=0), 0
-    while offset < size:
-        await checkpoint()
-        length = min(BLOCK_BYTES, size - offset)
-        groups = [part for group in groups for part in await group_by_contents(afr, call, files, group, offset, length)]
-        if len(groups) == len(files):
-            break
-        offset = await _skip_holes(afr, call, files, offset + length, size - 1)
-    whole = frozenset[int]()
-    if len(groups) == 1:
-        longest = max(iatt.size for iatt in files.values())
-        whole = frozenset(child for child, iatt in files.items() if iatt.size == longest)
-    sizes = {child: iatt.size for child, iatt in files.items()}
-    return Comparison(sorted((part for group in groups for part in _split_by(sizes, group)), key=min), whole)
+
+def newer_and_shorter(files: Mapping[int, Iatt]) -> frozenset[int]:
+    """Return the copies that were modified after a longer one. Even as its prefix, they may be the current version."""
+    return frozenset(
+        child
+        for child, iatt in files.items()
+        if any(iatt.size < other.size and iatt.mtime_ns > other.mtime_ns for other in files.values())
+    )
 
 
 async def _skip_holes(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt], offset: int, limit: int) -> int:

@@ -331,11 +331,17 @@ async def _check_edited_sinks(healing: HealContext, source: int, sinks: Collecti
             compared = await compare_bytes(healing.afr, healing.call, files)
             if compared.alike:
                 equal.add(child)
-            elif source in compared.whole:
+            elif source in (compared.whole if _may_be_partial(healing, child) else compared.superseding):
                 continue  # the sink is a prefix of the source
             elif child not in healing.afr.replicas.resyncing or not await matches_baseline(healing, child):
                 edited.append(child)
     return edited, equal
+
+
+def _may_be_partial(healing: HealContext, child: int) -> bool:
+    """Return whether an interrupted heal or write can explain why a copy is shorter than another, yet newer."""
+    record = healing.copies[child].record
+    return any(record.incomplete) or any(record.dirty) or child in healing.afr.unclean.children
 
 
 async def _changed_since_doubt(healing: HealContext, source: int, others: Collection[int]) -> list[int]:

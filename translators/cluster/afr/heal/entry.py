@@ -26,6 +26,7 @@ from volgraph.graph.replies import FILE
 from volgraph.graph.runtime.concurrency import CONCURRENCY, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.common.cluster import is_conflict_copy
+from volgraph.translators.common.merge_access import Access
 from volgraph.translators.common.missed_changes import LACKED, PreImage
 from volgraph.volspec.errors import printable
 
@@ -41,6 +42,7 @@ from ..reconcile.entry import (
     Directory,
     DirEntry,
     HealState,
+    IsMoreOpen,
     IsPrefix,
     JournalIndex,
     Keep,
@@ -163,7 +165,12 @@ class HealProber(Prober):
                 if any([await has_more_blocks(healing, child, iatt.gfid) for child, iatt in pair.items()]):
                     return False  # only the first blocks could be compared
                 compared = await compare_bytes(healing.afr, healing.call, pair)
-                return compared.alike or whole in compared.whole
+                return whole in compared.superseding
+            case IsMoreOpen(child, other, files):
+                one, two = [
+                    await Access.read(healing.child(each), self.call, files[each].gfid) for each in (child, other)
+                ]
+                return one.is_wider_than(two)
             case WrittenLater(child, iatt):
                 return await was_written_later(healing, Kind.ENTRY, child, iatt)
             case Locate(child, gfid):

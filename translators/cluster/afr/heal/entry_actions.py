@@ -18,6 +18,7 @@ from volgraph.graph import Gfid, Iatt, Loc
 from volgraph.graph._attrs import define, field
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.healing import NameChange
+from volgraph.translators.common.merge_access import Access
 from volgraph.translators.common.missed_changes import LACKED, PreImage, ours
 
 from ..changelog import CONTENTS, Kind, packed
@@ -33,7 +34,7 @@ from ..listing import PARKED_PREFIX, entries_of, list_all, parked_name
 from ..quorum import contents_of, naming_full_replica
 from ..scan import find_on, walk
 from .batch import is_small_file
-from .conflict_copies import rename_to_free_name
+from .conflict_copies import rename_to_free_name, set_attributes
 from .context import HealBlocked, HealContext
 from .replica_count import arbiter_xattrs
 
@@ -234,6 +235,9 @@ class EntryActions:
         if not await self._is_at(child, new, wanted.gfid):  # otherwise a killed heal has created it
             making = call.with_xdata({"gfid-req": wanted.gfid})
             await node.mkdir(making, new, stat.S_IMODE(iatt.mode), 0)
+        old, created = [await Access.read(node, call, each.gfid) for each in (iatt, wanted)]
+        if (old.principals, old.acls) != (created.principals, created.acls):
+            await set_attributes(healing, child, Loc(wanted.gfid), iatt, old.acls, created.acls, False)
         others = [other for other in range(len(healing.afr.replicas.keys.pending)) if other != child]
         missed = healing.keys.journal_entries(await merged_journal(healing.afr, call, iatt.gfid), others)
         # Without this blame, a file that was moved in here would be mistaken for one that was moved out. On GlusterFS

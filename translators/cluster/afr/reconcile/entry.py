@@ -405,10 +405,19 @@ class WasRemoved(Query[bool]):
 
 @define(eq=False)
 class IsPrefix(Query[bool]):
-    """Whether the file on replica `part` equals that on replica `whole`, or is a prefix of it."""
+    """Whether the file on replica `part` equals that on replica `whole`, or is a prefix of it and not newer."""
 
     part: int
     whole: int
+    files: Objects
+
+
+@define(eq=False)
+class IsMoreOpen(Query[bool]):
+    """Whether the owner, mode and ACL of a replica's file grant a right that the file on `other` denies."""
+
+    child: int
+    other: int
     files: Objects
 
 
@@ -979,13 +988,18 @@ def _compare(entry: DirEntry, live: Objects, model: int, selection: Selection) -
                 losers[child] = Loser(Action.SAVE, Rule.SEPARATE_DIRECTORIES)
             else:
                 losers[child] = Loser(Action.MERGE, Rule.NEW_DIRECTORIES)
-        elif iatt.is_file and winner.is_file and (yield from IsPrefix(child, model, live)):
+        elif iatt.is_file and winner.is_file and (yield from _is_duplicate(live, child, model)):
             losers[child] = Loser(Action.REMOVE, Rule.IDENTICAL_FILES)
         elif child in selection.versions:
             losers[child] = Loser(Action.SAVE, Rule.COMPETING if competes else Rule.DIFFERENT_OBJECTS)
         else:
             losers[child] = Loser(Action.SAVE, Rule.CHANGED_SINCE)
     return losers
+
+
+def _is_duplicate(files: Objects, child: int, model: int) -> Judging[bool]:
+    """Return whether the file of `model` can replace that of `child` without losing a version or widening access."""
+    return (yield from IsPrefix(child, model, files)) and not (yield from IsMoreOpen(model, child, files))
 
 
 def _has_separate_history(entry: DirEntry, child: int, winner: Iatt) -> Judging[bool]:

@@ -3,9 +3,9 @@
 Such copies differ after an out-of-band edit or disk corruption. The rules are:
 
 1. There is a baseline, and only one copy has changed since: that copy is the source (see `sources_by_baseline`).
-2. The other copies are prefixes of one copy: it is the source, since the others were still being copied. This does not
-   apply if a shorter copy is on a shared replica, whose other clients may have truncated the file.
-3. Each copy has data that another lacks: a split-brain, which the operator resolves.
+2. The other copies are prefixes of one copy, and none is newer: it is the source, since the file has only grown. This
+   does not apply if a shorter copy is on a shared replica, whose other clients may have truncated the file.
+3. Otherwise each copy is a version: a split-brain, which the operator resolves.
 
 The module also detects two cases in which existing counters mislead: they were restored from a backup, or the file was
 written out of band long after an in-doubt change.
@@ -42,6 +42,7 @@ from ..heal.compare import (
     has_only_damage,
     is_torn,
     new_checksum,
+    newer_and_shorter,
     repeated_blocks,
     sums_of_piece,
     targets,
@@ -271,7 +272,7 @@ async def examine_contents(healing: HealContext, quick: bool = False) -> None:
 
     `quick` is for a waiting caller. Files of equal size and mtime then count as equal; if they have only just been
     given a common gfid, `_seem_copied` must agree, and they are flagged as unverified. Large files of different sizes
-    are not read: without a baseline the shorter ones are blamed, and the heal reads them later.
+    are not read: without a baseline the shorter ones are blamed unless they are newer, and the heal reads them later.
     """
     iatts = {child: copy.iatt for child, copy in healing.copies.items()}
     if len(iatts) < 2 or healing.marked(Kind.DATA):
@@ -286,8 +287,8 @@ async def examine_contents(healing: HealContext, quick: bool = False) -> None:
     is_large = min(iatt.size for iatt in iatts.values()) > QUICK_BYTES_MAX
     if quick and shorter and is_large and ENCODED_KEY not in healing.xattrs[longest]:
         right = await sources_by_baseline(healing, [frozenset((child,)) for child in iatts], reads=False)
-        if right is None and shorter.isdisjoint(healing.afr.choice.shared):
-            # The file is probably still being copied. If not, the heal will notice and keep both versions.
+        if right is None and shorter.isdisjoint(healing.afr.choice.shared) and not newer_and_shorter(iatts):
+            # The file has probably grown. If not, the heal will notice and keep both versions.
             await _blame(healing, iatts.keys() - shorter, shorter, NOTHING)
             return
     else:
@@ -308,7 +309,7 @@ async def examine_contents(healing: HealContext, quick: bool = False) -> None:
             return
         right = await sources_by_baseline(healing, compared.groups)
         if right is None and healing.afr.choice.shared & iatts.keys() <= compared.whole:
-            right = compared.whole
+            right = compared.superseding
     if right:
         await _blame(healing, right, iatts.keys() - right, ours(healing.gfid))
     else:

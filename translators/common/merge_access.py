@@ -1,0 +1,133 @@
+"""Permissions when separate directory trees become replicas of each other.
+
+A merged directory receives the entries of every tree. Files that only their directory kept private would be exposed by
+a more open directory of the same name, so such directories are restricted before anything is copied.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import stat
+from collections import defaultdict
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from itertools import permutations
+
+from volgraph.graph import ROOT_GFID, Call, Gfid, Iatt, Loc, NewAttributes, Translator
+from volgraph.graph._attrs import frozen
+from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.replies import DIRECTORY
+from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph.status import Remedy, refusal
+
+log = logging.getLogger("volgraph.afr")
+
+ACCESS_ACL = "system.posix_acl_access"
+ACL_KEYS = (ACCESS_ACL, "system.posix_acl_default")
+GROUP_AND_OTHERS = 0o077
+READ_AND_SEARCH = 0o5
+
+
+@frozen
+class Access:
+    """The owner, mode and ACLs of one object."""
+
+    iatt: Iatt
+    acls: Mapping[str, bytes]
+
+    @classmethod
+    async def read(cls, node: Translator, call: Call, gfid: Gfid) -> Access:
+        reply = await node.lookup(call.with_xdata({"list-xattr": 1}), Loc(gfid))
+        return cls(reply.iatt, {key: bytes(value) for key, value in (reply.xdata or {}).items() if key in ACL_KEYS})
+
+    def __str__(self) -> str:
+        acl = ", an ACL" if ACCESS_ACL in self.acls else ""
+        return f"owner {self.iatt.uid}:{self.iatt.gid}, mode {stat.S_IMODE(self.iatt.mode):o}{acl}"
+
+    @property
+    def principals(self) -> tuple[int, int, bytes | None]:
+        """Whom the bits of the mode apply to."""
+        return self.iatt.uid, self.iatt.gid, self.acls.get(ACCESS_ACL)
+
+    def is_wider_than(self, other: Access) -> bool:
+        """Return whether this may grant a user a right that `other` denies. An owner's right to write is ignored."""
+        mode, other_mode = self.iatt.mode, other.iatt.mode
+        public = 0 if ACCESS_ACL in other.acls else other_mode >> 3 & other_mode & 0o7
+        if self.iatt.uid not in (0, other.iatt.uid) and READ_AND_SEARCH & mode >> 6 & ~public:
+            return True
+        if other_mode & ~mode & stat.S_ISVTX and mode & 0o022:
+            return True
+        allowed = other_mode if self.principals[1:] == other.principals[1:] else public << 3 | public
+        return bool(mode & ~allowed & GROUP_AND_OTHERS)
+
+
+def restricted_mode(mode: int, others: Collection[int]) -> int:
+    """Return the permission bits of `mode`, without any right that one of the other modes denies to non-owners."""
+    for other in others:
+        mode = mode & (other | ~GROUP_AND_OTHERS) | other & stat.S_ISVTX
+    return stat.S_IMODE(mode)
+
+
+async def restrict_directories(joining: Sequence[Translator], call: Call, volume: Translator | None = None) -> None:
+    """Reduce the modes of same-named directories to the rights that all of them grant.
+
+    `volume` is a replica of the volume that the trees join. It has users, so it is never restricted. Raise EPERM, with
+    no mode changed, if that would be necessary, or if owners or ACLs make one directory more open than another.
+    """
+    changes = list[tuple[Translator, str, Iatt, int]]()
+    async for path, found in _common_directories([*([volume] if volume else []), *joining], call):
+        for (node, wide), (other, narrow) in permutations(found.items(), 2):
+            is_overwritten = other is volume and path == "/"  # a new replica gets the attributes of the volume's root
+            can_restrict = node is not volume and (is_overwritten or wide.principals == narrow.principals)
+            if wide.is_wider_than(narrow) and not can_restrict:
+                raise refusal(
+                    errno.EPERM,
+                    f"merging would widen access to {path}: it has {narrow} on {other.name}, but {wide} on {node.name}",
+                    Remedy(f"give {path} the same owner, mode and ACL on {other.name} and {node.name}"),
+                )
+        modes = [each.iatt.mode for each in found.values()]
+        for node, access in found.items():
+            mode = restricted_mode(access.iatt.mode, modes)
+            if node is not volume and mode != stat.S_IMODE(access.iatt.mode):
+                changes.append((node, path, access.iatt, mode))
+    for node, path, iatt, mode in changes:
+        await checkpoint()
+        before = stat.S_IMODE(iatt.mode)
+        log.warning("restricting %r on %s from mode %o to %o, to match another replica", path, node.name, before, mode)
+        await node.setattr(call, Loc(iatt.gfid), NewAttributes(mode=mode))
+
+
+async def _common_directories(
+    nodes: Sequence[Translator], call: Call
+) -> AsyncIterator[tuple[str, dict[Translator, Access]]]:
+    """Yield each path that is a directory on several nodes. One without a gfid gets that of its namesakes."""
+    todo = [("/", dict.fromkeys(nodes, ROOT_GFID))]
+    while todo:
+        await checkpoint()
+        path, gfids = todo.pop()
+        if len(gfids) < 2:
+            continue
+        yield path, {node: await Access.read(node, call, gfid) for node, gfid in gfids.items()}
+        places = defaultdict[bytes, dict[Translator, Loc]](dict)
+        skipped = NO_FILES if path == "/" else (b".", b"..")
+        for node, gfid in gfids.items():
+            for entry in await entries_of(node, call, gfid):
+                if entry.kind == DIRECTORY and entry.name not in skipped:
+                    places[entry.name][node] = Loc(parent=gfid, name=entry.name)
+        for name, locs in places.items():
+            if len(locs) > 1:
+                await checkpoint()
+                todo.append((os.path.join(path, os.fsdecode(name)), await _gfids_at(locs, call)))
+
+
+async def _gfids_at(locs: Mapping[Translator, Loc], call: Call) -> dict[Translator, Gfid]:
+    found = dict[Translator, Gfid]()
+    for node, loc in locs.items():
+        wanted = next(iter(found.values()), None) or node.seams.new_gfid()
+        try:
+            found[node] = (await node.lookup(call.with_xdata({"gfid-req": wanted}), loc)).iatt.gfid
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.EXDEV):  # removed meanwhile, or a mount point
+                raise
+    return found
