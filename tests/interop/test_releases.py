@@ -796,3 +796,22 @@ def test_accepting_a_server_warns_about_servers_of_the_first_release(releases, n
     assert "the server of a runs the first release and cannot detect clients with the old spec" in output
     assert "b is served" not in output
     assert_same_files(files_on_bricks(tmp_path, ["new"]), expanded(OLD_FILES))
+
+
+# --- lost specs ------------------------------------------------------------------------------------------------------
+
+
+@each_release
+@pytest.mark.parametrize("cluster", ["afr subvolumes C A B", "unify option namespace B subvolumes C A"])
+def test_init_rewrites_the_spec_of_released_bricks(release, cluster, tmp_path):
+    bricks, lost, new = [tmp_path / name for name in "abc"], tmp_path / "lost.vol", tmp_path / "new.vol"
+    for brick in bricks:
+        brick.mkdir()
+    nodes = [f"{brick.name.upper()} type storage/posix option directory {brick}" for brick in bricks]
+    lost.write_text("".join(f"volume {node} end-volume\n" for node in (*nodes, f"old type cluster/{cluster}")))
+    release.command("cp", lost, f"{lost}:/file")
+
+    CURRENT.command("init", new, *bricks)
+    top = volgraph.link(volgraph.load(new)).top
+    assert [top.name, *(child.name for child in top.children)] == ["old", *cluster.partition("subvolumes")[2].split()]
+    assert CURRENT.command("cat", f"{new}:/file") == lost.read_text()

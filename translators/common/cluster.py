@@ -297,3 +297,34 @@ async def synced(node: Translator) -> None:
             raise
     finally:
         node.release(root)
+
+
+# --- labels -----------------------------------------------------------------------------------------------------------
+
+NAMESPACE_ID = b"namespace"
+"""`Label.own` on the namespace of a pool."""
+
+
+@frozen
+class Label:
+    """What a mirror or a pool has stored about its membership on the root of one child."""
+
+    own: bytes
+    ids: tuple[bytes, ...] = ()
+    """The ids of all children, in order. A pool lists them only on its namespace."""
+    names: tuple[str, ...] = ()
+    """The name that belongs to each of the `ids`, or "" if it was not stored."""
+    is_pool: bool = False
+    generation: int = 0
+    used_ns: int = 0
+    retired: tuple[bytes, ...] = ()
+    """Prefixes of the ids of replaced and removed children."""
+    replicate: str = ""
+    """The mirror's option of this name, as of the last heal."""
+
+    def has_retired(self, id: bytes) -> bool:
+        return id.startswith(self.retired)
+
+    def is_related(self, other: Label) -> bool:
+        """Return whether both labels are from the same cluster, possibly at different times."""
+        return any(any(id) and id in other.ids for id in self.ids) or self.has_retired(other.own)

@@ -7,6 +7,8 @@ The command has three steps, and changes nothing before the first has passed:
 3. Check all members through the spec, copy or adopt their files, and mount the volume.
 
 `--resume` runs the last step alone. It is needed once the servers are running, and after an interruption.
+
+If the members already form a volume, its spec is reconstructed instead (see `init_import`), and no file is copied.
 """
 
 from __future__ import annotations
@@ -14,21 +16,27 @@ from __future__ import annotations
 import argparse
 import errno
 import os
+import stat
 import subprocess
 import sys
+import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
+from itertools import chain
 from typing import Any, NamedTuple
 
 import anyio
 import attrs
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, Translator, children_first
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, NewAttributes, Translator, children_first
 from volgraph.graph.admin import STATE_DIRECTORY, Checkable, LocalDisk, Membership, find_all, members_of, mirrors_in
 from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.runtime.mounts import mount_point_of, types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.status import SPEC, Remedy, SpecWords, refusal
-from volgraph.graph.status.text import hints, lines
+from volgraph.graph.status import SPEC, Remedy, SpecWords, refusal, remedies_of, with_remedies
+from volgraph.graph.status.text import hints, human, lines
+from volgraph.translators.common.merge_access import restrict_directories, restricted_mode
 from volgraph.translators.common.mountpoints import may_create, missing_by_fstab
 from volgraph.volspec import parse
 from volgraph.volspec.errors import printable
@@ -51,15 +59,18 @@ from .common import (
     seconds,
 )
 from .heal import SHOWN, opened_to_heal, progress_shown
-from .heal_output import found_lines, is_left, lines_of, obstacles
+from .heal_output import PeriodicProgress, found_lines, is_left, lines_of, obstacles
+from .init_import import ALL_XATTRS, Import, labels_in, read_bricks, with_namespace
 from .init_specs import Member, SpecFile, Specs, parse_member, with_names, with_ports
 
 ABOUT = (
     "The volume is a mirror by default: the files of one member are copied to the others. A missing directory is"
     " created, and a spec is never overwritten. For each remote member, the command writes the spec of its server and"
-    " prints what to run there. It does not log in anywhere."
+    " prints what to run there. It does not log in anywhere. Given the members of an existing mirror or pool, it"
+    " rewrites the lost spec."
 )
 TREE_MEMBERS_MIN = 4
+ENTRIES_PER_UPDATE = 100
 
 
 def register(commands: Any) -> None:
@@ -110,19 +121,23 @@ def init(args: argparse.Namespace) -> int:
             raise UsageError("init --resume takes the members and the layout from the spec", "give only SPEC")
         _check_mount_point(args.mount, graph_of(args.spec, serve=False))
     else:
-        specs, members = _plan(args)
+        specs, members, imported = _plan(args)
         if args.dry_run:
             print(specs.main.text(), end="")
             for server in specs.servers:  # on stderr, so that stdout is one valid spec
                 print(f"\n# {quoted(server.path)}\n{server.text()}", end="", file=sys.stderr)
             return 0
-        _create([*specs.servers, specs.main], [member.directory for member in members if not member.host])
+        _create(specs, [member.directory for member in members if not member.host])
         if args.offsite is not None and args.mount is None:
             fill = Remedy("a mount or keep fills the off-site replica; without one", ("volgraph", "heal", SPEC))
             print(*hints([fill], SpecWords(_operand(args.spec))))
         if specs.servers:
             print(*_server_steps(args, specs), sep="\n")
             return 0
+        if imported is not None and not imported.needs_namespace:
+            check = Remedy("to see whether the volume needs a heal", ("volgraph", "status", SPEC))
+            print(*hints([check], SpecWords(_operand(args.spec))))
+            return 0 if args.mount is None else _mount(args.spec, args.mount)
     if not run(_bring_into_use, args):
         return 1
     if args.mount is not None:
@@ -143,13 +158,15 @@ def _operand(path: str) -> str:
 
 # --- step 1: planning and checking ------------------------------------------------------------------------------------
 
-POOL_XATTRS = "trusted.volgraph.disk"
-CLUSTER_XATTRS = ("trusted.afr.", POOL_XATTRS)
+EDIT_SPEC = Remedy("to add a member to that volume, edit its spec")
+COMPRESSING = ("bcachefs", "btrfs", "zfs")
+"""The file systems on which files may need less space than on their source."""
+CLUSTER_XATTRS = ("trusted.afr.", "trusted.volgraph.disk")
 """The prefixes of the xattrs that a mirror or a pool stores on the root of each member, from its first use on."""
 
 
-def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member]]:
-    """Return the specs and every directory that they use. Raise an error if the volume must not be created."""
+def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member], Import | None]:
+    """Return the specs, their new members, and the existing volume, if any. Raise an error if a check fails."""
     _check_arguments(args)
     members, target = with_names([parse_member(text) for text in args.members]), args.offsite
     if target is not None and "://" not in target:
@@ -157,32 +174,94 @@ def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member]]:
     else:
         members = with_ports(members)
     specs = Specs(args.spec)
-    top = (specs.pool if args.pool else specs.tree if args.tree else specs.mirror)(members)
+    _check_new_file(args.spec)
+    _check_nesting(members, args.spec, args.mount)
+    if imported := run(_existing_volume, args, specs, members):
+        top = imported.top
+    else:
+        _check_member_count(args)
+        top = (specs.pool if args.pool else specs.tree if args.tree else specs.mirror)(members)
     if target is not None:
         top = specs.offsite(top, target)
     if args.trash:
         specs.trash(top)
 
-    must_be_empty = [*[specs.namespace] * args.pool, *([target] if isinstance(target, Member) else [])]
+    targets = [target] if isinstance(target, Member) else []
+    must_be_empty = [specs.namespace] * (imported.needs_namespace if imported else args.pool)
+    _check_nesting([*members, *must_be_empty, *targets], args.spec, args.mount)
+    if imported is not None:
+        _check_import(args, specs, imported)
+        members, targets = [], [each for each in targets if not (imported.has_offsite and _has_files(each.directory))]
+    must_be_empty += targets
     everything = [*members, *must_be_empty]
-    for file in (specs.main, *specs.servers):
+    for file in specs.servers:
         _check_new_file(file.path)
-    _check_nesting(everything, args.spec, args.mount)
     for member in (each for each in everything if each.is_here):
-        _check_directory(member, os.path.dirname(os.path.realpath(args.spec)), args.pool)
+        _check_directory(member, os.path.dirname(os.path.realpath(args.spec)))
     for member in must_be_empty:
         if member.is_here and _has_files(member.directory):
             raise refusal(errno.ENOTEMPTY, f"{member} is not empty", Remedy("move its files away"))
-    if not args.pool and not args.merge:
-        filled = [str(member) for member in members if member.is_here and _has_files(member.directory)]
-        _refuse_merge(filled, Remedy("to combine them, add --merge"))
+    replicas = [member.directory for member in members if member.is_here and not args.pool]
+    if not args.merge:
+        _refuse_merge([*filter(_has_files, replicas)], Remedy("to combine them, add --merge"))
 
     for file in specs.servers:
         _check_bricks(_link(file), [member for member in everything if member.is_here])
     graph = _link(specs.main)
     _check_bricks(graph, everything)
     _check_mount_point(args.mount, graph)
-    return specs, everything
+    _check_file_systems(replicas)
+    return specs, everything, imported
+
+
+async def _existing_volume(args: argparse.Namespace, specs: Specs, members: Sequence[Member]) -> Import | None:
+    """Add the volume that has used the members to `specs`. Return None if all members are new."""
+    if not (bricks := await read_bricks(members, args.wait)):
+        return None
+    others = [member for member in members if all(brick.member != member for brick in bricks)]
+    imported = Import(specs, await with_namespace(bricks, specs, args.wait), others, args.merge)
+    fact = f"{bricks[0].member} is a brick of another volume"
+    if (args.pool and not imported.is_pool) or (args.tree and imported.is_pool):
+        remedy = Remedy(f"to rewrite its lost spec, omit {'--pool' if args.pool else '--tree'}")
+        raise refusal(errno.EEXIST, f"{fact}, a {'pool' if imported.is_pool else 'mirror'}", remedy)
+    if imported.others or any(each.is_here and _has_files(each.directory) for each in others):
+        names = ", ".join(map(str, others))
+        rewrite = Remedy(f"to rewrite its lost spec, leave out {names}")
+        raise refusal(errno.EEXIST, f"{fact}, which does not include {names}", rewrite, EDIT_SPEC)
+    return imported
+
+
+def _check_import(args: argparse.Namespace, specs: Specs, imported: Import) -> None:
+    """Report what a reconstructed spec lacks. If it is unsafe to use as it is, print it and raise EINVAL."""
+    if imported.needs_namespace and not args.pool:
+        raise refusal(
+            errno.ENOENT,
+            "the members are disks of a pool whose namespace is missing",
+            Remedy("if the namespace still exists, add its directory to the members"),
+            Remedy("only if it is lost for good, add --pool to rebuild it"),
+        )
+    report(f"the members do not record these options, so defaults apply: {', '.join(imported.unknown_options())}")
+    for name, is_left_out, option in (
+        ("a trash", imported.has_trash and not args.trash, "--trash"),
+        ("an off-site copy", imported.has_offsite and args.offsite is None, "--offsite URL"),
+    ):
+        if is_left_out:
+            remedy = Remedy(f"to keep using it, discard the new spec and repeat the command with {option}")
+            report(f"warning: the volume had {name}, which the new spec lacks", [remedy])
+    if imported.has_trash and args.trash:
+        report("warning: the limits of the volume's trash are unknown", [Remedy("set them before you use the volume")])
+    if imported.needs_namespace:
+        add = Remedy("if you left a disk out, add it to the spec", ("volgraph", "adopt", _operand(args.spec)))
+        report("warning: only the lost namespace listed the pool's disks and their names", [add])
+    if imported.gaps:
+        print(specs.main.text(), end="", flush=True)
+        args.opened = SpecWords(_operand(args.spec))
+        remedies = [Remedy(f"save the spec above as {args.spec}"), *chain(*imported.gaps.values())]
+        if imported.needs_namespace:
+            remedies.append(Remedy("to create the namespace", ("mkdir", "-m", "700", specs.namespace.directory)))
+            remedies.append(Remedy("to fill it", ("volgraph", "adopt", SPEC)))
+        fact = f"the members belong to an existing volume, whose spec you must complete: {'; '.join(imported.gaps)}"
+        raise refusal(errno.EINVAL, fact, *remedies)
 
 
 def _check_arguments(args: argparse.Namespace) -> None:
@@ -191,13 +270,16 @@ def _check_arguments(args: argparse.Namespace) -> None:
             raise UsageError(f"{quoted(text)}: a spec cannot contain a line break")
     if os.path.isdir(args.spec) or not os.path.basename(args.spec):
         raise UsageError("init: the spec comes first", "write: volgraph init NAME.vol MEMBER...")
+    for text in args.members:
+        if os.path.islink(text.rstrip("/")) and not os.path.exists(text):
+            raise refusal(errno.ENOENT, f"{text} is a dangling symlink", Remedy("mount its disk, or create its target"))
+
+
+def _check_member_count(args: argparse.Namespace) -> None:
     needed = TREE_MEMBERS_MIN if args.tree else 1 if args.pool or args.trash or args.offsite else 2
     if len(args.members) < needed:
         shape = "tree" if args.tree else "pool" if args.pool else "mirror"
         raise UsageError(f"a {shape} needs at least {needed} member{'s' * (needed > 1)}")
-    for text in args.members:
-        if os.path.islink(text.rstrip("/")) and not os.path.exists(text):
-            raise refusal(errno.ENOENT, f"{text} is a dangling symlink", Remedy("mount its disk, or create its target"))
 
 
 def _check_new_file(path: str) -> None:
@@ -227,7 +309,7 @@ def _check_nesting(members: Sequence[Member], spec: str, mount: str | None) -> N
         raise refusal(errno.EINVAL, fact, Remedy("keep the members, the spec and the mount point outside each other"))
 
 
-def _check_directory(member: Member, beside: str, in_pool: bool) -> None:
+def _check_directory(member: Member, beside: str) -> None:
     """Raise an error unless a directory of this machine can become a new brick. The spec is in `beside`."""
     directory, parent = os.path.realpath(member.directory), os.path.dirname(os.path.realpath(member.directory))
     if point := missing_by_fstab(Disk(), directory):
@@ -241,27 +323,24 @@ def _check_directory(member: Member, beside: str, in_pool: bool) -> None:
     if not os.access(place := directory if exists else parent, os.R_OK | os.W_OK | os.X_OK):
         raise refusal(errno.EACCES, f"{place} is not writable")
     errors = list[OSError]()
-    with at_work(f"checking {directory}"):
-        brick = next(_bricks_around(directory, errors.append), "")
-    if brick:
+    if brick := next(_bricks_around(directory, errors.append), ""):
         relation = "is" if brick == directory else "contains" if len(brick) > len(directory) else "is inside"
-        state = os.path.join(brick, STATE_DIRECTORY)
         raise refusal(
             errno.EEXIST,
             f"{directory} {relation} a brick of another volume{f', {brick}' * (brick != directory)}",
-            Remedy("to add a member to that volume, edit its spec"),
-            *[Remedy("only if that volume is no longer used", ("rm", "-r", state))] * os.path.lexists(state),
-            *[Remedy("move its files to a new directory, and use that")] * (not os.path.lexists(state)),
+            *[Remedy(f"to rewrite its lost spec, name {brick} itself")] * (brick != directory),
+            EDIT_SPEC,
+            Remedy(f"to use its files in a new volume, copy them to a new directory, without {STATE_DIRECTORY}"),
         )
     for error in errors:
-        is_skipped = in_pool and error.filename == os.path.join(directory, "lost+found")
+        is_skipped = error.filename == os.path.join(directory, "lost+found")
         if isinstance(error, PermissionError) and not is_skipped:
             remedy = Remedy(f"make it readable, or use a subdirectory of {directory} as the member")
             raise refusal(errno.EACCES, f"{error.filename} is not readable", remedy)
 
 
 def _bricks_around(directory: str, on_error: Callable[[OSError], object]) -> Iterator[str]:
-    """Yield the bricks at, above and below a directory. A pool's xattrs count even without the brick's own files."""
+    """Yield the bricks at, above and below a directory."""
     above = directory
     while True:
         if os.path.lexists(os.path.join(above, STATE_DIRECTORY)):
@@ -269,9 +348,76 @@ def _bricks_around(directory: str, on_error: Callable[[OSError], object]) -> Ite
         if above == "/":
             break
         above = os.path.dirname(above)
-    with suppress(OSError):
-        yield from (directory for key in os.listxattr(directory) if key.startswith(POOL_XATTRS))
-    yield from (path for path, names, _ in os.walk(directory, onerror=on_error) if STATE_DIRECTORY in names)
+    entries = _walk(directory, "checking", on_error)
+    yield from (os.path.dirname(each.path) for each in entries if each.name == STATE_DIRECTORY and each.is_dir())
+
+
+def _walk(
+    top: str, verb: str, on_error: Callable[[OSError], object] = lambda error: None
+) -> Iterator[os.DirEntry[str]]:
+    """Yield the entries below a directory, and show their count. A brick's state directory is not entered."""
+    title, todo, count = f"{verb} {top}", [top], 0
+    with at_work(title, PeriodicProgress(title, time.monotonic).say) as say:
+        while todo:
+            try:
+                with os.scandir(todo.pop()) as entries:
+                    for entry in entries:
+                        count += 1
+                        if count % ENTRIES_PER_UPDATE == 0:
+                            say(f"{count:,} entries")
+                        yield entry
+                        if entry.is_dir(follow_symlinks=False) and entry.name != STATE_DIRECTORY:
+                            todo.append(entry.path)
+            except OSError as error:
+                on_error(error)
+
+
+def _bytes_by_holders(
+    directories: Sequence[str], checkpoint: Callable[[], None] = lambda: None
+) -> Counter[frozenset[str]]:
+    """Return the size of the files of all directories, by the set of directories that already have their paths.
+
+    Holes, further hard links and other file systems do not count, since a heal copies none of them.
+    """
+    filled, sizes = [*filter(_has_files, directories)], Counter[frozenset[str]]()
+    for top in filled:
+        device, linked_inodes = os.stat(top).st_dev, set[int]()
+        for entry in _walk(top, "measuring"):
+            checkpoint()
+            st, path = entry.stat(follow_symlinks=False), entry.path.removeprefix(top)
+            if not stat.S_ISREG(st.st_mode) or st.st_dev != device or st.st_ino in linked_inodes:
+                continue
+            if st.st_nlink > 1:
+                linked_inodes.add(st.st_ino)
+            holders = [each for each in filled if each == top or os.path.lexists(each + path)]
+            if holders[0] == top:
+                sizes[frozenset(holders)] += min(st.st_size, st.st_blocks * 512)
+    return sizes
+
+
+def _check_file_systems(replicas: Sequence[str]) -> None:
+    """Raise ENOSPC if a file system cannot hold what its replicas lack. Warn of replicas that share one."""
+    existing = {each: each if os.path.isdir(each) else os.path.dirname(each) for each in replicas}
+    devices = {each: os.stat(place).st_dev for each, place in existing.items()}
+    sizes = _bytes_by_holders(replicas if len(replicas) > 1 else ())
+    for device in dict.fromkeys(devices.values()):
+        sharing = [each for each in replicas if devices[each] == device]
+        needed = sum(size * len(set(sharing) - holders) for holders, size in sizes.items())
+        names, place = ", ".join(sharing), existing[sharing[0]]
+        space = os.statvfs(place)
+        free = (space.f_bavail if os.geteuid() else space.f_bfree) * space.f_frsize
+        if space.f_blocks and needed > free:
+            error = _no_space(names, needed, free)
+            if types_by_mount_point(Disk().mounts()).get(os.fsencode(mount_point_of(Disk(), place))) not in COMPRESSING:
+                raise error
+            report(f"warning: unless the files compress, there is {error.strerror}")
+        if len(sharing) > 1:
+            report(f"warning: {names} share a file system, so they can fail together")
+
+
+def _no_space(name: str, needed: int, free: int) -> OSError:
+    fact = f"not enough space for {name}: {human(needed)} needed, {human(free)} free"
+    return refusal(errno.ENOSPC, fact, Remedy("free some space, or use a larger disk"))
 
 
 def _has_files(directory: str) -> bool:
@@ -316,13 +462,20 @@ def _check_mount_point(directory: str | None, graph: Graph) -> None:
 # --- step 2: writing --------------------------------------------------------------------------------------------------
 
 
-def _create(files: Sequence[SpecFile], directories: Sequence[str]) -> None:
-    """Create the missing directories and the spec files: all of them, or none."""
+def _create(specs: Specs, directories: Sequence[str]) -> None:
+    """Create the missing directories and the spec files: all of them, or none.
+
+    A new member gets the mode of the first existing one. A namespace is private until it adopts its disks' access.
+    """
+    files, model = [*specs.servers, specs.main], next(filter(os.path.isdir, directories), None)
     with ExitStack() as undo:
         for directory in directories:
             if not os.path.isdir(directory):
-                os.mkdir(directory)
+                is_namespace = directory == specs.namespace.directory
+                os.mkdir(directory, 0o700 if is_namespace or model else 0o777)
                 undo.callback(os.rmdir, directory)
+                if model and not is_namespace:
+                    os.chmod(directory, stat.S_IMODE(os.stat(model).st_mode) | 0o700)
         for file in files:
             fd = os.open(file.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if file.has_password else 0o666)
             undo.callback(os.unlink, file.path)
@@ -366,6 +519,8 @@ class Root(NamedTuple):
     has_files: bool
     in_use: bool
     """Whether a mirror or a pool has used the member."""
+    clusters: frozenset[str] = frozenset()
+    """The names that they have stored."""
 
 
 async def _bring_into_use(args: argparse.Namespace) -> bool:
@@ -383,10 +538,22 @@ async def _bring_into_use(args: argparse.Namespace) -> bool:
     if used and len(used) < len(roots) and any(node.remote for node in nodes):
         fact = f"{', '.join(used)} already belongs to a volume that {', '.join(sorted(roots.keys() - used))} is not in"
         raise refusal(errno.EEXIST, fact, Remedy("serve a directory that no other volume uses"), _resume(args, "then"))
+    for name, root in roots.items():
+        if root.clusters and root.clusters.isdisjoint(node.name for node in nodes):
+            fact = f"{name} already belongs to a volume that is named {', '.join(sorted(root.clusters))}"
+            raise refusal(errno.EEXIST, fact, Remedy("to see its spec, run init on the server, with the directory"))
     filled = [name for name, root in roots.items() if root.has_files]
-    if not used and not args.merge and cluster in mirrors_in(nodes):
-        caution = Remedy("until then, do not mount, list or heal the volume: that merges them too")
-        _refuse_merge(filled, _resume(args, "to combine them", merge=True), caution)
+    if not used and cluster in mirrors_in(nodes):
+        caution = Remedy("until then, do not mount, list or heal the volume: that merges the members too")
+        if not args.merge:
+            _refuse_merge(filled, _resume(args, "to combine them", merge=True), caution)
+        try:
+            await _prepare_replicas(args, list(roots), filled, bricks_of(graph))
+        except OSError as error:
+            raise with_remedies(error, [*remedies_of(error), _resume(args, "then"), caution]) from None
+        except anyio.get_cancelled_exc_class():
+            report("interrupted: the volume is incomplete", [_resume(args, "to continue"), caution])
+            raise
     async with opened_to_heal(_with_top(args, cluster.name), args.spec) as volume:
         try:
             return await _first_heal(args, volume, [] if used else _replicas_to_fill(nodes, filled))
@@ -405,8 +572,36 @@ async def _root_of(args: argparse.Namespace, name: str, directories: Mapping[str
         return Root(_has_files(directories[name]), False)
     async with started(await linked(_with_top(args, name), args.spec), args.wait, brief=True) as graph:
         names = {entry.name for entry in await entries_of(graph.top, Call(), ROOT_GFID)}
-        xattrs = (await graph.top.lookup(Call(xdata={"list-xattr": 1}), ROOT_LOC)).xdata or {}
-    return Root(bool(names - NO_FILES), any(key.startswith(CLUSTER_XATTRS) for key in xattrs))
+        xattrs = (await graph.top.lookup(ALL_XATTRS, ROOT_LOC)).xdata or {}
+    return Root(
+        bool(names - NO_FILES), any(key.startswith(CLUSTER_XATTRS) for key in xattrs), frozenset(labels_in(xattrs))
+    )
+
+
+async def _prepare_replicas(
+    args: argparse.Namespace, names: Sequence[str], filled: Sequence[str], directories: Mapping[str, str]
+) -> None:
+    """Before a new mirror copies anything, check the space of its servers, and restrict what would expose files."""
+    async with AsyncExitStack() as stack:
+        nodes = dict[str, Translator]()
+        for name in names:
+            graph = await linked(_with_top(args, name), args.spec)
+            nodes[name] = (await stack.enter_async_context(started(graph, args.wait, brief=True))).top
+        empty = [name for name in names if name not in filled]
+        remote = [name for name in empty if name not in directories]
+        sources = [directories[name] for name in filled if remote and name in directories]
+        needed = (await anyio.to_thread.run_sync(_bytes_by_holders, sources, anyio.from_thread.check_cancelled)).total()
+        for name in remote:
+            space = (await nodes[name].statfs(Call(), ROOT_LOC)).statvfs
+            if space.blocks and needed > space.bfree * space.frsize:
+                raise _no_space(name, needed, space.bfree * space.frsize)
+        with at_work(f"{args.spec}: comparing permissions"):
+            await restrict_directories([nodes[name] for name in filled], Call(pid=-1))
+        modes = {name: (await node.stat(Call(), ROOT_LOC)).iatt.mode for name, node in nodes.items()}
+        for name in empty:
+            mode = restricted_mode(modes[name], [modes[each] for each in filled or names])
+            if mode != stat.S_IMODE(modes[name]):
+                await nodes[name].setattr(Call(pid=-1), ROOT_LOC, NewAttributes(mode=mode))
 
 
 def _replicas_to_fill(nodes: Sequence[Translator], filled: Sequence[str]) -> list[str]:

@@ -107,6 +107,8 @@ def with_ports(members: Sequence[Member]) -> list[Member]:
 
 USER = "volgraph"
 PASSWORD_BYTES = 16
+IDLE = {"health-check-interval": "0"}
+"""The options of a pool's bricks, which let idle disks spin down."""
 PRIVATE = "It contains a password, so keep it private. The connection is not encrypted unless you add TLS."
 
 
@@ -140,7 +142,7 @@ class SpecFile:
 
 
 class Specs:
-    """Composes the specs of a new volume. Each method adds nodes to `main`, and returns the name of their top."""
+    """Composes the specs of a new volume. Each method adds nodes, and returns the name of their top."""
 
     def __init__(self, path: str) -> None:
         self.main = SpecFile(path, "Written by `volgraph init`. Do not rename the volumes: the bricks record names.")
@@ -158,10 +160,9 @@ class Specs:
         return self._top_mirror([self._attach(self.main, member) for member in members])
 
     def pool(self, members: Sequence[Member]) -> str:
-        idle = {"health-check-interval": "0"}
-        disks = [self._attach(self.main, member, idle) for member in members]
+        disks = [self._attach(self.main, member, IDLE) for member in members]
         comment = "The directory tree of the pool. If it is lost, `volgraph adopt` rebuilds it."
-        namespace = self._brick(self.main, self.namespace, idle, comment)
+        namespace = self.brick(self.main, self.namespace, IDLE, comment)
         comment = "Each file is on one disk. With health-check-interval 0, idle disks can spin down."
         return self.main.add(comment, "pool", "cluster/unify", {"namespace": namespace}, *disks)
 
@@ -185,7 +186,7 @@ class Specs:
         first, *others = members
         is_served = all(each.host for each in members) and (first.is_here or not any(each.is_here for each in others))
         file = self._server_file(first) if is_served else self.main
-        replicas = [self._brick(file, first, {}) if is_served else self._attach(file, first)]
+        replicas = [self.brick(file, first, {}) if is_served else self._attach(file, first)]
         replicas += [self._attach(file, member) for member in others]
         comment = "One replica of the top mirror. It stops without a quorum, so it cannot split."
         file.add(comment, name, "cluster/afr", {"quorum-type": "auto"}, *replicas)
@@ -195,11 +196,11 @@ class Specs:
     def _attach(self, file: SpecFile, member: Member, options: Mapping[str, str] | None = None) -> str:
         """Add a member to a spec: its brick, or a client of its server."""
         if not member.host:
-            return self._brick(file, member, options or {})
+            return self.brick(file, member, options or {})
         server = self._server_file(member)
-        return self._export(server, member, self._brick(server, member, options or {}), file)
+        return self._export(server, member, self.brick(server, member, options or {}), file)
 
-    def _brick(self, file: SpecFile, member: Member, options: Mapping[str, str], comment: str = "") -> str:
+    def brick(self, file: SpecFile, member: Member, options: Mapping[str, str], comment: str = "") -> str:
         """A directory below that of the spec gets a relative path, so that the two can move together."""
         directory = member.directory
         if not member.host and os.path.commonpath([directory, self._directory]) == self._directory:
@@ -217,9 +218,13 @@ class Specs:
         login = {f"auth.login.{name}.allow": USER, f"auth.login.{USER}.password": password}
         server.add("", "server", "protocol/server", listen | login, name)
         self.servers.append(server)
-        server.has_password = client.has_password = True
+        server.has_password = True
+        return self.client(client, at, name, password)
+
+    def client(self, file: SpecFile, at: Member, name: str, password: str) -> str:
+        file.has_password = True
         address = {"remote-host": f"{at.host}:{at.port}", "remote-subvolume": name}
-        return client.add("", name, "protocol/client", address | {"username": USER, "password": password})
+        return file.add("", name, "protocol/client", address | {"username": USER, "password": password})
 
 
 def _pairs(members: Sequence[Member]) -> Iterator[Sequence[Member]]:

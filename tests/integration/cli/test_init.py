@@ -3,9 +3,12 @@
 import errno
 import os
 import shlex
+import signal
 import socket
 import stat
 import subprocess
+import tempfile
+from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -14,46 +17,17 @@ import pytest
 import volgraph
 from tests.support.commands import VOLGRAPH, command, shell, shell_environment
 from tests.support.docs import code_blocks
+from tests.support.init import FILES, files_in, fill, refused, snapshot, succeeds
 from tests.support.waiting import HANG_SECONDS
 from volgraph.cli.common import UsageError
 from volgraph.cli.init_specs import Member, Specs, parse_member, with_names, with_ports
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators import Posix
 
-FILES = {"letter": "dear", "trip/beach.jpg": "sand"}
-
 
 @pytest.fixture(autouse=True)
 def in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-
-
-def fill(directory, files=FILES):
-    for name, text in files.items():
-        Path(directory, name).parent.mkdir(parents=True, exist_ok=True)
-        Path(directory, name).write_text(text)
-
-
-def files_in(directory):
-    paths = [path for path in Path(directory).rglob("*") if path.is_file() and ".glusterfs" not in path.parts]
-    return {str(path.relative_to(directory)): path.read_text() for path in paths}
-
-
-def snapshot():
-    return {path: path.is_file() and path.read_bytes() for path in Path().rglob("*")}
-
-
-def succeeds(*words):
-    done = command(*words)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
-
-
-def refused(*words, status=1):
-    before, done = snapshot(), command("init", *words)
-    assert (done.returncode, done.stdout) == (status, ""), done.stderr
-    assert snapshot() == before
-    return done.stderr
 
 
 # --- local members ----------------------------------------------------------------------------------------------------
@@ -300,7 +274,7 @@ def test_a_brick_of_another_volume_is_refused(member):
     succeeds("init", "old.vol", "disk/deep/a", "b")
 
     for options in ((), ("--merge",), ("--pool",)):
-        assert "another volume" in refused(*options, "new.vol", member, "c")
+        assert "another volume" in refused(*options, "new.vol", member, "c", "d")
 
 
 def test_an_unreadable_directory_is_refused_by_name(monkeypatch):
@@ -312,6 +286,64 @@ def test_an_unreadable_directory_is_refused_by_name(monkeypatch):
     fill("a")
     monkeypatch.setattr(os, "scandir", scandir)
     assert "a/trip" in refused("m.vol", "a", "b")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to become another user")
+def test_an_ordinary_user_mirrors_disks_with_an_unreadable_lost_and_found():
+    script = """
+import os, sys
+from volgraph.command import main
+main(["init", "imports.vol", "x", "y"])  # the user may be unable to read the interpreter's files
+os.setgid(77), os.setuid(77)
+for spec in ("lost.vol", "m.vol"):
+    assert main(["init", spec, "a", "b"]) == 0
+sys.exit(main(["status", "--check", "m.vol"]))
+"""
+    with tempfile.TemporaryDirectory() as top:
+        fill(f"{top}/a")
+        shell("mkdir b; chown -R 77:77 .; mkdir -m 700 a/lost+found b/lost+found", Path(top))
+        shell(f"python -c {shlex.quote(script)}", Path(top))
+        assert files_in(f"{top}/b") == FILES
+
+
+@pytest.fixture
+def one_free_mib(monkeypatch):
+    monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 999, 256, 256, 9, 9, 9, 0, 255)))
+    monkeypatch.setattr("volgraph.cli.init.COMPRESSING", ())
+
+
+@pytest.mark.usefixtures("one_free_mib")
+def test_space_is_checked_first_for_all_replicas_of_a_file_system():
+    fill("a", {"big": os.urandom(350_000).hex()})
+    os.link("a/big", "a/link")
+    with open("a/sparse", "wb") as file:
+        file.truncate(1 << 30)
+    succeeds("init", "--dry-run", "m.vol", "a", "b")
+    assert "not enough space" in refused("m.vol", "a", "b", "c")
+    succeeds("init", "--dry-run", "--pool", "m.vol", "a", "b", "c")
+
+    shell("cp -a a b", Path.cwd())
+    succeeds("init", "--dry-run", "--merge", "m.vol", "a", "b", "c")
+
+
+def test_replicas_on_one_file_system_get_a_warning():
+    assert "share a file system" in command("init", "m.vol", "a", "b").stderr
+    assert command("init", "--pool", "p.vol", "c", "d").stderr == ""
+
+
+@pytest.mark.parametrize("pattern", ["d/{}", "{}/f"])
+@pytest.mark.parametrize("walk", ["checking", "measuring"])
+def test_walks_show_progress_and_stop_on_interrupt(monkeypatch, pattern, walk):
+    def say(self, text):
+        if self._title.startswith(walk):
+            shown.append(text)
+            signal.raise_signal(signal.SIGINT)
+
+    shown = []
+    fill("a", {pattern.format(number): "" for number in range(250)})
+    monkeypatch.setattr("volgraph.cli.init.PeriodicProgress.say", say)
+    refused("m.vol", "a", "b", status=130)
+    assert shown == ["100 entries"]
 
 
 def as_fuse(monkeypatch):
@@ -436,6 +468,28 @@ def test_a_server_with_a_brick_of_another_volume_is_refused(follow_steps, option
     done = follow_steps(output)
     assert (done.returncode, "belongs to" in done.stderr) == (1, True)
     assert (files_in("a"), files_in("b")) == (FILES, {"theirs": "text"})
+
+
+def test_the_space_of_a_server_is_checked_before_the_copy(follow_steps, monkeypatch):
+    fill("a")
+    output = succeeds("init", "m.vol", "a", *remote("b"))
+    monkeypatch.setattr("volgraph.cli.init._bytes_by_holders", lambda *args: Counter({frozenset("a"): 1 << 60}))
+
+    done = follow_steps(output)
+    assert (done.returncode, "not enough space" in done.stderr, files_in("b")) == (1, True, {})
+
+
+def test_a_lost_client_spec_lacks_only_the_password(follow_steps):
+    fill("a")
+    members = ["a", *remote("b")]
+    follow_steps(succeeds("init", "m.vol", *members))
+    password = volgraph.link(volgraph.load("m.vol")).top.children[1].password
+    os.unlink("m.vol")
+
+    done = command("init", "m.vol", *reversed(members))
+    assert (done.returncode, "password" in done.stderr) == (1, True), done.stderr
+    Path("m.vol").write_text(done.stdout.replace("FILL-IN", password))
+    succeeds("status", "--check", "m.vol")
 
 
 # --- names and addresses ----------------------------------------------------------------------------------------------

@@ -29,5 +29,6 @@ Packages:
 from volgraph.graph.healing import HealItem, HealReport
 
 from .afr import Afr
+from .superblock import mirror_labels
 
-__all__ = ["Afr", "HealItem", "HealReport"]
+__all__ = ["Afr", "HealItem", "HealReport", "mirror_labels"]

@@ -18,7 +18,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from volgraph.graph import ROOT_LOC, Call, Gfid, Translator, XattropKind, Xdata
 from volgraph.graph._attrs import field, frozen
-from volgraph.translators.common.cluster import synced
+from volgraph.translators.common.cluster import Label, synced
 from volgraph.translators.storage.changelog import AFR_PREFIX, GENERATION_SUFFIX, ID_SUFFIX
 from volgraph.translators.storage.changelog import ID_BYTES as ID_BYTES
 
@@ -505,6 +505,25 @@ def identities(xattrs: Xdata | None, afr: str = "") -> dict[str, Identity]:
     siblings = {*values, IDENTITY.key(afr)}
     parsed = [(parse_key(key, siblings), value) for key, value in values.items()]
     return {key[0]: Identity.decode(value) for key, value in parsed if key is not None and key[1] is IDENTITY}
+
+
+def mirror_labels(xattrs: Xdata | None) -> dict[str, Label]:
+    """Return the label of each mirror that has used a root, by the mirror's name."""
+    labels = {}
+    for afr, identity in identities(xattrs).items():
+        stored, ids = decode(afr, xattrs), identity.everyone
+        names = tuple(key.removeprefix(AFR_PREFIX) for key in stored.members)
+        if ids:
+            labels[afr] = Label(
+                ids[0] if identity.own == NO_ID else identity.own,
+                ids,
+                names if len(names) == len(ids) else ("",) * len(ids),
+                generation=max(stored.generations.values(), default=0),
+                used_ns=stored.last_used_ns,
+                retired=(*stored.predecessors, *stored.tombstones),
+                replicate=next((each for each in stored.replica_rules if ":" in each), ""),
+            )
+    return labels
 
 
 def _values(xattrs: Xdata | None) -> dict[str, bytes]:

@@ -44,7 +44,7 @@ from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, refusal
-from volgraph.translators.common.cluster import synced
+from volgraph.translators.common.cluster import NAMESPACE_ID, Label, synced
 from volgraph.translators.storage.changelog import AFR_PREFIX, ID_BYTES, ID_SUFFIX
 
 from . import problems
@@ -250,6 +250,20 @@ def decoded(raw: object) -> list[Disk] | None:
         ]
     except (TypeError, ValueError, KeyError, AttributeError):
         raise fail(errno.EIO, "the disk list in the namespace is corrupt") from None
+
+
+def pool_labels(xattrs: Xdata) -> dict[str, Label]:
+    """Return the label of each pool that has used a root, by the pool's name. Drained disks are not listed."""
+    prefixes, labels = InternalKeys(""), {}
+    for key, value in xattrs.items():
+        if key.startswith(prefixes.disk_id) and value:
+            labels[key.removeprefix(prefixes.disk_id)] = Label(bytes(value).hex().encode(), is_pool=True)
+        elif key.startswith(prefixes.disk_list) and (disks := decoded(value)):
+            names = {disk.id.encode(): disk.name for disk in disks if disk.id and not disk.emptied}
+            drained = tuple(disk.id.encode() for disk in disks if disk.id and disk.emptied)
+            label = Label(NAMESPACE_ID, tuple(names), tuple(names.values()), is_pool=True, retired=drained)
+            labels[key.removeprefix(prefixes.disk_list)] = label
+    return labels
 
 
 async def identify_children(members: Members) -> None:

@@ -1,0 +1,234 @@
+"""`volgraph init` on the members of an existing volume rewrites its lost spec."""
+
+import os
+import re
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+
+import volgraph
+from tests.support.commands import command
+from tests.support.init import FILES, files_in, fill, refused, snapshot, succeeds
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def layout(spec="m.vol"):
+    nodes = volgraph.link(volgraph.load(spec)).nodes
+    return {
+        each.name: (type(each), [child.name for child in each.below], getattr(each, "directory", "")) for each in nodes
+    }
+
+
+def create(*words):
+    """Create a volume with files. Its spec is `lost.vol`."""
+    fill("a")
+    succeeds("init", "lost.vol", *words)
+
+
+def create_from(members, *nodes, options=""):
+    """Like `create`, for bricks that are named after their directories in upper case, and further nodes."""
+    bricks = [f"{each.upper()} type storage/posix option directory {each} {options}" for each in members]
+    Path("lost.vol").write_text("".join(f"volume {each} end-volume\n" for each in (*bricks, *nodes)))
+    for each in members:
+        os.mkdir(each)
+    fill("source")
+    succeeds("cp", "-r", "source/letter", "source/trip", "lost.vol:/")
+
+
+def contents():
+    succeeds("cp", "-r", "m.vol:", "out")
+    return files_in("out")
+
+
+def incomplete(*words):
+    before, done = snapshot(), command("init", "m.vol", *words)
+    assert (done.returncode, "end-volume" in done.stdout) == (1, True), done.stderr
+    assert snapshot() == before
+    assert ".glusterfs" not in done.stderr
+    return done
+
+
+def follow_hints(text):
+    return [command(*shlex.split(words)) for words in re.findall(r"run: volgraph (.*)", text)]
+
+
+@pytest.mark.parametrize("words", ["a b", "a b c", "--tree a b c d e", "--pool a b c", "--pool a"])
+def test_layout_is_restored_in_any_order_without_writing_to_a_brick(words):
+    create(*words.split())
+    before = snapshot()
+    done = command("init", "m.vol", *[each for each in reversed(words.split()) if len(each) == 1])
+
+    assert (done.returncode, "do not record" in done.stderr) == (0, True), done.stderr
+    assert {path: data for path, data in snapshot().items() if path.name != "m.vol"} == before
+    assert layout() == layout("lost.vol")
+    assert [each.stdout.startswith("healthy") for each in follow_hints(done.stdout)] == [True]
+    assert contents() == FILES
+
+
+MIRROR = "photos type cluster/afr subvolumes B A"
+SECOND = "films type cluster/afr subvolumes C D"
+
+
+@pytest.mark.parametrize("options", ["", "option metadata sidecar"])
+@pytest.mark.parametrize(
+    ("members", "nodes"),
+    [
+        ("ab", [MIRROR]),
+        ("abc", [MIRROR, "top type cluster/afr subvolumes C photos"]),
+        ("abcd", [MIRROR, SECOND, "all type cluster/unify option namespace films subvolumes photos"]),
+    ],
+)
+def test_custom_names_and_layouts_are_kept(members, nodes, options):
+    create_from(members, *nodes, options=options)
+    succeeds("init", "m.vol", *members)
+
+    assert layout() == layout("lost.vol")
+    assert contents() == FILES
+
+
+def test_stale_member_stays_stale_at_another_path():
+    create("a", "b")
+    os.rename("a", "unplugged")
+    succeeds("rm", "lost.vol:/letter")
+    os.rename("b", "a")
+    os.rename("unplugged", "b")
+
+    (status,) = follow_hints(succeeds("init", "m.vol", "b", "a"))
+    follow_hints(status.stdout)
+    assert files_in("a") == files_in("b") == {"trip/beach.jpg": "sand"}
+
+
+def test_spec_is_rewritten_while_the_volume_is_in_use():
+    create("a", "b")
+    with volgraph.open_sync("lost.vol"):
+        succeeds("init", "m.vol", "b", "a")
+    assert layout() == layout("lost.vol")
+
+
+def test_arbiter_patterns_are_restored_or_asked_for():
+    create_from("abc", "m type cluster/afr option replicate *:2 subvolumes C B A")
+    assert "option replicate" in incomplete(*"abc").stderr
+
+    succeeds("heal", "lost.vol")
+    succeeds("init", "m.vol", *"abc")
+    succeeds("heal", "m.vol")
+    assert (contents(), set(files_in("a").values())) == (FILES, {""})
+
+
+@pytest.mark.parametrize(
+    ("words", "survivors"), [("a b", "b"), ("a b c", "cb"), ("--tree a b c d", "dcb"), ("--pool b a", "b")]
+)
+def test_hints_recover_from_a_lost_spec_and_a_dead_disk(words, survivors):
+    fill("b")
+    succeeds("init", "m.vol", *words.split())
+    os.unlink("m.vol")
+    shutil.rmtree("a")
+    os.mkdir("new")
+
+    done = incomplete(*survivors)
+    completed = done.stdout.replace("/FILL-IN/a", "new")
+    assert incomplete("new", *survivors).stdout == completed
+    Path("m.vol").write_text(completed)
+    assert [each.returncode for each in follow_hints(done.stderr)] == [0]
+    succeeds("status", "--check", "m.vol")
+    assert contents() == FILES
+
+
+@pytest.mark.parametrize(("members", "missing"), [("ab", ["pair2"]), ("c", ["pair1", "d"]), ("ad", ["b", "c"])])
+def test_part_of_a_tree_is_not_taken_for_a_volume(members, missing):
+    create("--tree", *"abcd")
+    assert re.findall(r"/FILL-IN/(\w+)", incomplete(*members).stdout) == missing
+
+
+def test_namespace_elsewhere_is_named_as_a_member():
+    create("--pool", "a", "b")
+    os.rename("lost.namespace", "index")
+    assert "namespace" in refused("m.vol", "a", "b")
+
+    succeeds("init", "m.vol", "b", "index", "a")
+    assert (contents(), os.path.exists("m.namespace")) == (FILES, False)
+
+
+@pytest.mark.parametrize("removed", [[], ["b"], ["a/.glusterfs", "b/.glusterfs"]])
+def test_lost_namespace_is_rebuilt_on_request(removed):
+    create("--pool", "a", "b")
+    for path in ("lost.namespace", *removed):
+        shutil.rmtree(path)
+    members = [*filter(os.path.exists, "ba")]
+    assert "--pool" in refused("m.vol", *members)
+
+    succeeds("init", "--pool", "m.vol", *members)
+    succeeds("status", "--check", "m.vol")
+    assert contents() == FILES
+
+
+@pytest.mark.parametrize("shape", [[], ["--pool"]])
+@pytest.mark.parametrize("other_shape", [[], ["--pool"]])
+def test_members_of_two_volumes_are_refused(shape, other_shape):
+    create(*shape, "a", "b")
+    fill("c")
+    succeeds("init", *other_shape, "other.vol", "c", "d")
+
+    for members in ("ad", "abcd"):
+        assert "one volume" in refused(*shape, "m.vol", *members)
+    for path in Path().glob("*.namespace"):
+        shutil.rmtree(path)
+    assert "one volume" in refused(*shape, "m.vol", "a", "d")
+
+
+def test_replaced_disk_is_refused():
+    create("a", "b")
+    os.rename("b", "old")
+    os.mkdir("b")
+    succeeds("heal", "--accept", "b", "lost.vol")
+
+    for members in (["old", "a"], ["old", "a", "b"]):
+        assert "/old was replaced" in refused("m.vol", *members)
+
+
+def test_clones_are_refused():
+    create("a", "b")
+    shutil.copytree("b", "clone", symlinks=True)
+    assert "clones" in refused("m.vol", "a", "b", "clone")
+
+
+CIPHER = "type features/cipher option key-file key subvolumes"
+
+
+@pytest.mark.parametrize(
+    "nodes",
+    [
+        [MIRROR, f"cipher {CIPHER} photos"],
+        [f"far {CIPHER} A", "m type cluster/afr subvolumes far B"],
+        [MIRROR, "shard type features/shard option shard-block-size 4MB subvolumes photos"],
+    ],
+)
+def test_content_transforms_are_left_to_complete(nodes):
+    succeeds("keygen", "key")
+    create_from("ab", *nodes)
+
+    Path("m.vol").write_text(incomplete("a", "b").stdout.replace("/FILL-IN/", ""))
+    assert [each[0] for each in layout().values()] == [each[0] for each in layout("lost.vol").values()]
+    assert contents() == FILES
+    succeeds("heal", "--verify", "m.vol")
+
+
+@pytest.mark.parametrize("shape", [[], ["--pool"]])
+def test_trash_and_offsite_copy_are_reported_and_can_be_kept(shape):
+    create(*shape, "--trash", "--offsite", "far", "a", "b")
+    succeeds("rm", "lost.vol:/letter")
+    succeeds("heal", "lost.vol")
+    notes = command("init", "--dry-run", "m.vol", "a", "b").stderr
+    assert "--trash" in notes
+    assert "--offsite" in notes
+
+    succeeds("init", "--trash", "--offsite", "far", "m.vol", "a", "b")
+    succeeds("trash", "restore", "m.vol", "/letter")
+    succeeds("heal", "m.vol")
+    assert Path("far/letter").read_text() == "dear"

@@ -1,0 +1,175 @@
+"""Joining directories into a mirror never discards the newer version, and never widens access."""
+
+import os
+import stat
+from pathlib import Path
+
+import pytest
+
+from tests.support.commands import command
+from tests.support.init import files_in, fill, succeeds
+from volgraph.translators.cluster.afr.replicas import QUICK_BYTES_MAX
+from volgraph.translators.common.merge_access import ACCESS_ACL
+from volgraph.translators.storage import permissions as acl
+
+CURRENT, BACKUP = "one\ntwo\n", "one\ntwo\nrevoked\n"
+ENTRIES = [(acl.USER_OBJ, 7), (acl.USER, 5), (acl.GROUP_OBJ, 0), (acl.MASK, 5), (acl.OTHER, 0)]
+ONE_READER = acl.packed([acl.AclEntry(tag, rights, 77 if tag == acl.USER else 2**32 - 1) for tag, rights in ENTRIES])
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to change owners")
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def mode_of(path):
+    return stat.S_IMODE(os.stat(path).st_mode)
+
+
+def versions():
+    return {text for member in "abcd" for text in files_in(member).values()}
+
+
+def join():
+    """Make `a` and `b` replicas of two mirrors, and accept `b` into the mirror of `a`."""
+    succeeds("init", "m.vol", "a", "gone")
+    succeeds("init", "other.vol", "b", "spare")
+    Path("m.vol").write_text(Path("m.vol").read_text().replace("directory gone", "directory b"))
+    return command("heal", "--accept", "gone", "--join", "m.vol")
+
+
+def merge():
+    return command("init", "--merge", "m.vol", "a", "b")
+
+
+def merge_tree():
+    return command("init", "--merge", "--tree", "m.vol", "a", "c", "d", "b")
+
+
+@pytest.mark.parametrize("how", [merge, merge_tree, join])
+@pytest.mark.parametrize(("new", "old", "text"), [("a", "b", CURRENT), ("b", "a", CURRENT), ("b", "a", "")])
+def test_newer_prefix_survives(how, new, old, text):
+    fill(new, {"keys": text})
+    fill(old, {"keys": BACKUP})
+    os.utime(f"{old}/keys", (1e9, 1e9))
+
+    assert "conflict" in how().stdout
+    assert versions() >= {text, BACKUP}
+
+
+def test_newer_prefix_of_a_large_file_survives_a_lookup():
+    text = "x" * (QUICK_BYTES_MAX + 1)
+    fill("a", {"f": text})
+    fill("b", {"f": text + "old"})
+    os.utime("b/f", (1e9, 1e9))
+    Path("m.vol").write_text(succeeds("init", "--merge", "--dry-run", "m.vol", "a", "b"))
+
+    assert command("cat", "m.vol:/f").returncode == 1
+    command("heal", "m.vol")
+    assert set(map(len, versions())) == {len(text), len(text) + 3}
+
+
+def test_older_prefix_is_completed():
+    fill("a", {"log": "one"})
+    fill("b", {"log": "one two"})
+    os.utime("a/log", (1e9, 1e9))
+
+    assert (merge().returncode, versions()) == (0, {"one two"})
+
+
+@pytest.mark.parametrize("longest", ["one 3", "one three"])
+def test_files_that_differ_beyond_the_shortest_copy_conflict(longest):
+    for time, (member, text) in enumerate({"a": "one", "b": "one 2", "c": longest}.items()):
+        fill(member, {"f": text})
+        os.utime(f"{member}/f", (time, time))
+
+    assert command("init", "--merge", "m.vol", *"abc").returncode == 1
+    assert versions() >= {"one 2", longest}
+
+
+@pytest.mark.parametrize(("how", "members"), [(merge, "ab"), (merge_tree, "abcd")])
+@pytest.mark.parametrize(("private", "path"), [("a", "."), ("b", "."), ("b", "d/e")])
+def test_merged_directory_gets_the_stricter_mode(how, members, private, path):
+    for member in "ab":
+        fill(member, {f"d/e/{member}": "text"})
+    Path(private, path).chmod(0o700)
+
+    done = how()
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert {mode_of(f"{member}/{path}") for member in members} == {0o700}
+    assert all(files_in(member).keys() == {"d/e/a", "d/e/b"} for member in members)
+
+
+def test_empty_members_get_the_strictest_mode():
+    os.mkdir("b", 0o755)
+    os.mkdir("c", 0o700)
+    succeeds("init", "m.vol", *"abc")
+
+    assert set(map(mode_of, "abc")) == {0o700}
+
+
+def test_empty_member_is_private_before_the_first_copy(monkeypatch):
+    async def first_heal(*args):
+        return False
+
+    fill("a")
+    os.chmod("a", 0o700)
+    os.mkdir("b", 0o755)
+    monkeypatch.setattr("volgraph.cli.init._first_heal", first_heal)
+    command("init", "m.vol", "a", "b")
+    command("init", "--pool", "p.vol", "c", "d")
+
+    assert (mode_of("b"), mode_of("p.namespace")) == (0o700, 0o700)
+
+
+def set_acl(path):
+    os.setxattr(path, ACCESS_ACL, ONE_READER)
+
+
+def set_owner(path):
+    os.chown(path, 77, 77)
+
+
+@pytest.mark.parametrize("how", [merge, join])
+@pytest.mark.parametrize("path", [".", "d"])
+@pytest.mark.parametrize("change", [set_acl, pytest.param(set_owner, marks=as_root)])
+def test_directories_of_different_users_are_merged_only_once_they_match(how, path, change):
+    for member in "ab":
+        fill(member, {f"d/{member}": "text"})
+        Path(member, path).chmod(0o750)
+    change(f"b/{path}")
+
+    done = how()
+    assert (done.returncode, "widen access" in done.stderr) == (1, True), done.stdout + done.stderr
+    assert (files_in("a"), files_in("b")) == ({"d/a": "text"}, {"d/b": "text"})
+
+    change(f"a/{path}")
+    succeeds(*(done.args if how is join else ("init", "--resume", "--merge", "m.vol")))
+    for member in "ab":
+        assert files_in(member).keys() == {"d/a", "d/b"}
+        assert ACCESS_ACL in os.listxattr(f"{member}/{path}") or os.stat(f"{member}/{path}").st_uid == 77
+
+
+def test_join_neither_exposes_a_private_disk_nor_restricts_the_volume():
+    fill("a", {"public": "text"})
+    fill("b", {"secret": "text"})
+    os.chmod("a", 0o755)
+    os.chmod("b", 0o700)
+
+    assert join().returncode == 1
+    assert (mode_of("a"), mode_of("b"), files_in("a")) == (0o755, 0o700, {"public": "text"})
+
+
+@pytest.mark.parametrize("how", [merge, merge_tree, join])
+@pytest.mark.parametrize("text", ["same", "same, and more"])
+def test_private_file_is_not_replaced_by_a_public_namesake(how, text):
+    fill("a", {"f": "same"})
+    fill("b", {"f": text})
+    os.utime("a/f", (1e9, 1e9))
+    os.chmod("b/f", 0o600)
+
+    assert "conflict" in how().stdout
+    found = {(path.read_text(), mode_of(path)) for path in Path().glob("[abcd]/f*")}
+    assert (text, 0o600) in found
+    assert ("same, and more", 0o644) not in found

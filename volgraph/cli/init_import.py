@@ -1,0 +1,313 @@
+"""Import of an existing volume: reconstructing its spec from the labels on its bricks.
+
+A brick's root has one `Label` for each cluster above it. Nothing here writes to a brick. Which replica is current is
+left to the clusters, which decide as they would have with the lost spec.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import count
+
+import attrs
+
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Loc, Translator
+from volgraph.graph._attrs import define, field
+from volgraph.graph.admin import STATE_DIRECTORY
+from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.translators import Posix
+from volgraph.translators.cluster.afr import mirror_labels
+from volgraph.translators.cluster.unify import pool_labels
+from volgraph.translators.common.cluster import NAMESPACE_ID, Label
+from volgraph.translators.storage.changelog import AFR_PREFIX, ARBITER_MARKER
+
+from ..admin.dry_run import as_dry_run
+from ..opening import graph_of, started
+from .init_specs import IDLE, Member, Specs
+
+# --- reading bricks ---------------------------------------------------------------------------------------------------
+
+CIPHER_FILE, CIPHER_KEY = b".volgraph-cipher", "trusted.volgraph-cipher"
+SHARD_DIRECTORY, SHARD_KEY = b".shard", "trusted.glusterfs.shard.block-size"
+TRASH_DIRECTORY = b".trashcan"
+OFFSITE_KEY = "trusted.volgraph.follow.id"
+GLUSTERFS_KEYS = ("trusted.glusterfs.dht", "trusted.glusterfs.volume-id")
+SAMPLED_MAX = 200
+"""The number of objects per brick that are examined for traces of shards and arbiters."""
+ALL_XATTRS = Call(xdata={"list-xattr": 1})
+
+
+@define(eq=False)
+class Brick:
+    """What a member shows of the volume that used it."""
+
+    member: Member
+    xattrs: Mapping[str, bytes]
+    """Those of the root."""
+    labels: Mapping[str, Label]
+    """By the name of the cluster."""
+    names: Collection[bytes] = ()
+    """The entries of the root."""
+    directories: set[Gfid] = field(factory=set)
+    """The subdirectories of the root."""
+    shard_bytes: int = 0
+    has_arbiters: bool = False
+
+    @property
+    def cipher(self) -> bytes:
+        """A value that the bricks below one cipher share, or b"" for plain text."""
+        return self.xattrs.get(CIPHER_KEY) or (CIPHER_FILE if CIPHER_FILE in self.names else b"")
+
+    def common_clusters(self, other: Brick) -> set[str]:
+        return {name for name in self.labels.keys() & other.labels if self.labels[name].is_related(other.labels[name])}
+
+
+def labels_in(xattrs: Mapping[str, bytes]) -> dict[str, Label]:
+    return {**mirror_labels(xattrs), **pool_labels(xattrs)}
+
+
+async def read_bricks(members: Sequence[Member], wait: float) -> list[Brick]:
+    """Return the members on this machine that a mirror or a pool has used."""
+    bricks = []
+    for member in (each for each in members if each.is_here):
+        if os.path.isdir(os.path.join(member.directory, STATE_DIRECTORY)):
+            graph = as_dry_run(graph_of(Posix(member.name, directory=member.directory)))
+            async with started(graph, wait, brief=True) as running:
+                bricks.append(await _read_brick(member, running.top))
+            continue
+        with suppress(OSError):  # a pool knows its disk by the xattrs alone; the checks of a new member report errors
+            xattrs = {key: os.getxattr(member.directory, key) for key in os.listxattr(member.directory)}
+            if pool_labels(xattrs):
+                bricks.append(Brick(member, xattrs, labels_in(xattrs), os.listdir(os.fsencode(member.directory))))
+    return [brick for brick in bricks if brick.labels]
+
+
+async def _read_brick(member: Member, node: Translator) -> Brick:
+    xattrs = (await node.lookup(ALL_XATTRS, ROOT_LOC)).xdata or {}
+    entries = [each for each in await entries_of(node, Call(), ROOT_GFID, attributes=True) if each.name not in NO_FILES]
+    objects = [each.iatt for each in entries if each.iatt is not None]
+    directories = {iatt.gfid for iatt in objects if iatt.is_dir}
+    brick = Brick(member, xattrs, labels_in(xattrs), {each.name for each in entries}, directories)
+    for _ in range(SAMPLED_MAX):
+        if not objects:
+            break
+        iatt = objects.pop()
+        with suppress(OSError):  # a damaged object must not prevent the import
+            if iatt.is_dir:
+                below = await entries_of(node, Call(), iatt.gfid, attributes=True)
+                objects += [each.iatt for each in below if each.iatt is not None and each.name not in NO_FILES]
+                continue
+            found = (await node.lookup(ALL_XATTRS, Loc(iatt.gfid))).xdata or {}
+            brick.shard_bytes = brick.shard_bytes or int.from_bytes(found.get(SHARD_KEY, b""), "big")
+            brick.has_arbiters |= any(key.startswith(AFR_PREFIX) and found[key] == ARBITER_MARKER for key in found)
+    return brick
+
+
+async def with_namespace(bricks: Sequence[Brick], specs: Specs, wait: float) -> Sequence[Brick]:
+    """Add the namespace that `init` has created beside the spec, under any name, unless one is among the `bricks`."""
+    pools = [label for brick in bricks for label in brick.labels.values() if label.is_pool]
+    if not pools or any(label.own == NAMESPACE_ID for label in pools):
+        return bricks
+    beside, ids = os.path.dirname(specs.namespace.directory), {label.own for label in pools}
+    paths = [os.path.join(beside, name) for name in sorted(os.listdir(beside)) if name.endswith(".namespace")]
+    candidates = await read_bricks([attrs.evolve(specs.namespace, directory=path) for path in paths], wait)
+    return [*bricks, *(each for each in candidates if any(ids & {*label.ids} for label in each.labels.values()))]
+
+
+# --- composing the spec -----------------------------------------------------------------------------------------------
+
+PLACEHOLDER = "/FILL-IN"
+ONE_VOLUME = Remedy("name only the members of one volume")
+
+
+def _listed(bricks: Sequence[Brick]) -> str:
+    return ", ".join(str(brick.member) for brick in bricks)
+
+
+class Import:
+    """Adds the volume of some bricks to `specs`. Raises EINVAL unless all are current members of one volume."""
+
+    def __init__(self, specs: Specs, bricks: Sequence[Brick], others: Sequence[Member], merge: bool) -> None:
+        self.gaps = dict[str, list[Remedy]]()
+        """The reasons why the operator must complete the spec."""
+        self.others = list(others)
+        """The members without labels, except for those that stand in for a missing one."""
+        self.is_pool = self.has_mirror = self.needs_namespace = False
+        self._specs, self._bricks, self._merge = specs, bricks, merge
+        self._clusters = set[str]()
+        self._names = {name for brick in bricks for name in brick.labels}
+        self.top = self._with_shards(self._subtree(bricks, "", {}, b""))
+        if any(key in brick.xattrs for brick in bricks for key in GLUSTERFS_KEYS):
+            self.gaps["the members are part of a distributed or GlusterFS volume"] = [
+                Remedy("add its other subvolumes and its cluster/distribute, or fetch its spec from GlusterFS")
+            ]
+
+    @property
+    def has_trash(self) -> bool:
+        return any(TRASH_DIRECTORY in brick.names for brick in self._bricks)
+
+    @property
+    def has_offsite(self) -> bool:
+        return any(OFFSITE_KEY in brick.xattrs for brick in self._bricks)
+
+    def unknown_options(self) -> Iterator[str]:
+        """Yield what the lost spec may have had that no brick records."""
+        if self.has_mirror:
+            yield from ("quorum-type", "favorite-child-policy", "read options")
+        if self.is_pool:
+            yield from ("the scheduler", "placement patterns")
+        yield from ("reserves", "timeouts", "caches", "servers")
+
+    def _unique(self, name: str) -> str:
+        """Reserve a name. Bricks on different servers may have had the same; a cluster recognizes a renamed child."""
+        numbers = count(2)
+        unique = name
+        while unique in self._names:
+            unique = f"{name}-{next(numbers)}"
+        self._names.add(unique)
+        return unique
+
+    def _subtree(self, bricks: Sequence[Brick], name: str, above: Mapping[str, Label], cipher: bytes) -> str:
+        """Add the node that consists of `bricks`, and return its name.
+
+        `name` is what its parent has recorded for it. `above` and `cipher` are what the nodes above account for.
+        """
+        if (record := bricks[0].cipher) not in (b"", cipher) and all(brick.cipher == record for brick in bricks):
+            name = self._unique(name or "cipher")
+            child = self._subtree(bricks, f"{name}-brick", above, record)
+            self.gaps["the files are encrypted"] = [Remedy("fill in each key-file, or use passphrase-file instead")]
+            return self._specs.main.add("", name, "features/cipher", {"key-file": f"{PLACEHOLDER}/key"}, child)
+        if cluster := _outermost(bricks, above):
+            return self._cluster(cluster, bricks, above, cipher)
+        if len(bricks) > 1:
+            raise refusal(errno.EINVAL, f"{_listed(bricks)} are clones of one member", Remedy("name the one used last"))
+        return self._leaf(bricks[0].member, name or bricks[0].member.name)
+
+    def _cluster(self, name: str, bricks: Sequence[Brick], above: Mapping[str, Label], cipher: bytes) -> str:
+        label, groups = _children(name, bricks)
+        if name in self._clusters:
+            self.gaps[f"several servers had a cluster named {name}"] = [Remedy("give each a server spec of its own")]
+        self._clusters.add(name)
+        self.is_pool |= label.is_pool
+        self.has_mirror |= not label.is_pool
+        settled = {**above, **dict.fromkeys(_former_names(name, bricks), label), name: label}
+        recorded = [*zip(label.ids, label.names, strict=True)] or [(id, "") for id in groups]
+        children = [
+            self._subtree(groups[id], child, settled, cipher) if id in groups else self._missing(child, name)
+            for id, child in recorded
+        ]
+        if not label.is_pool:
+            is_inner = any(not each.is_pool for each in above.values())
+            options = self._mirror_options(name, label, bricks) | ({"quorum-type": "auto"} if is_inner else {})
+            return self._specs.main.add("", name, "cluster/afr", options, *children)
+        if NAMESPACE_ID in groups:
+            namespace = self._subtree(groups[NAMESPACE_ID], "namespace", settled, cipher)
+        else:
+            self._require_one_pool(bricks)
+            self.needs_namespace, namespace = True, self._leaf(self._specs.namespace, "namespace")
+        return self._specs.main.add("", name, "cluster/unify", {"namespace": namespace}, *children)
+
+    def _mirror_options(self, name: str, label: Label, bricks: Sequence[Brick]) -> dict[str, str]:
+        if not all(label.names):
+            self.gaps[f"{name} has not recorded the names of its replicas"] = [Remedy("give them their former names")]
+        has_rules = any(each.replicate for brick in bricks for each in brick.labels.values())
+        if any(brick.has_arbiters for brick in bricks) and not has_rules:
+            self.gaps["some replicas are arbiters, by patterns that no heal has recorded"] = [
+                Remedy("add `option replicate` to their mirror, such as *:2; without it, they receive all data")
+            ]
+        return {"replicate": label.replicate} if label.replicate else {}
+
+    def _require_one_pool(self, bricks: Sequence[Brick]) -> None:
+        """Without the namespace, the only evidence is that each disk of a pool has all of its directories."""
+        filled = [brick for brick in bricks if brick.directories]
+        for brick in filled if not self._merge else ():
+            if brick.directories.isdisjoint(filled[0].directories):
+                fact = f"{_listed([filled[0], brick])} share no directory, so they seem to be from different pools"
+                raise refusal(errno.EINVAL, fact, ONE_VOLUME, Remedy("to make one pool of them, add --merge"))
+
+    def _leaf(self, member: Member, name: str) -> str:
+        member = attrs.evolve(member, name=self._unique(name))
+        if not member.host:
+            return self._specs.brick(self._specs.main, member, IDLE if self.is_pool else {})
+        self.gaps[f"{member.name} is on a server"] = [
+            Remedy(f"fill in the password of {member.name}, and compare its other options, from the server's spec")
+        ]
+        return self._specs.client(self._specs.main, member, member.name, PLACEHOLDER.lstrip("/"))
+
+    def _missing(self, name: str, cluster: str) -> str:
+        """Add a recorded child that no brick matches. A member without labels may be its server or its new disk."""
+        stand_in = min(self.others, key=lambda each: each.name != name, default=None)
+        if stand_in is not None:
+            self.others.remove(stand_in)
+        name = self._leaf(stand_in or Member(f"{PLACEHOLDER}/{name}"), name or "missing")
+        if stand_in is None or not stand_in.host:
+            lost = f"only if {name} is lost for good, use an empty directory for it in the saved spec"
+            self.gaps[f"member {name} of {cluster} is missing"] = [
+                Remedy(f"if {name} still exists, mount its disk and repeat the command with it instead"),
+                Remedy(lost, ("volgraph", "accept", SPEC, name)),
+            ]
+        return name
+
+    def _with_shards(self, top: str) -> str:
+        size = max(brick.shard_bytes for brick in self._bricks)
+        if not size and not any(SHARD_DIRECTORY in brick.names for brick in self._bricks):
+            return top
+        self.gaps["the files are sharded"] = [Remedy("check the position and the block size of features/shard")]
+        options = {"shard-block-size": str(size)} if size else {}
+        return self._specs.main.add("", self._unique("shard"), "features/shard", options, top)
+
+
+def _labels_of(cluster: str, bricks: Sequence[Brick]) -> dict[Brick, Label]:
+    return {brick: brick.labels[cluster] for brick in bricks if cluster in brick.labels}
+
+
+def _outermost(bricks: Sequence[Brick], above: Collection[str]) -> str:
+    """Return the name of the highest cluster of the bricks that is not `above` them, or "".
+
+    It is no other cluster's child, has labelled the most bricks, and divides them into the fewest children.
+    """
+    labels = [(name, label) for brick in bricks for name, label in brick.labels.items() if name not in above]
+    inner = {child for name, label in labels for child in label.names if child != name}
+
+    def rank(name: str) -> tuple[int, ...]:
+        found = _labels_of(name, bricks).values()
+        last_use = max((each.is_pool, each.used_ns) for each in found)
+        return name not in inner, len(found), -len({each.own for each in found}), *last_use
+
+    return max(sorted({name for name, _ in labels}), key=rank, default="")
+
+
+def _former_names(cluster: str, bricks: Sequence[Brick]) -> Iterator[str]:
+    """Yield the clusters whose members are spread over several children of this one, as after it was renamed."""
+    labels = _labels_of(cluster, bricks)
+    for one, label in labels.items():
+        for other in (each for each in labels if labels[each].own != label.own):
+            yield from one.common_clusters(other)
+
+
+def _children(cluster: str, bricks: Sequence[Brick]) -> tuple[Label, dict[bytes, list[Brick]]]:
+    """Return a cluster's most recent label, and its bricks by the id of the child that they are part of."""
+    labels = _labels_of(cluster, bricks)
+
+    def recency(brick: Brick) -> tuple[bool, bool, int]:
+        label = labels[brick]
+        return bool(label.ids), not any(each.has_retired(label.own) for each in labels.values()), label.generation
+
+    witness = max(labels, key=recency)
+    latest, groups = labels[witness], defaultdict[bytes, list[Brick]](list)
+    for brick in bricks:
+        # A new replica of an inner mirror receives the labels of outer clusters only when it is healed.
+        label = labels.get(brick) or next((labels[each] for each in labels if each.common_clusters(brick)), None)
+        if label is not None and (not latest.ids or label.own in (*latest.ids, NAMESPACE_ID)):
+            groups[label.own].append(brick)
+        elif label is not None and latest.is_related(label):
+            fact = f"{brick.member} was replaced or removed, according to {witness.member}"
+            raise refusal(errno.EINVAL, fact, Remedy(f"leave {brick.member} out"))
+        else:
+            raise refusal(errno.EINVAL, f"{brick.member} belongs to another volume than {witness.member}", ONE_VOLUME)
+    return latest, groups
