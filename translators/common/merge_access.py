@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from itertools import permutations
 
-from volgraph.graph import ROOT_GFID, Call, Gfid, Iatt, Loc, NewAttributes, Translator
+from volgraph.graph import ROOT_GFID, Call, Gfid, Iatt, Loc, NewAttributes, Translator, Xdata
 from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.replies import DIRECTORY
@@ -39,7 +39,11 @@ class Access:
     @classmethod
     async def read(cls, node: Translator, call: Call, gfid: Gfid) -> Access:
         reply = await node.lookup(call.with_xdata({"list-xattr": 1}), Loc(gfid))
-        return cls(reply.iatt, {key: bytes(value) for key, value in (reply.xdata or {}).items() if key in ACL_KEYS})
+        return cls.of(reply.iatt, reply.xdata or {})
+
+    @classmethod
+    def of(cls, iatt: Iatt, xattrs: Xdata) -> Access:
+        return cls(iatt, {key: bytes(xattrs[key]) for key in ACL_KEYS if key in xattrs})
 
     def __str__(self) -> str:
         acl = ", an ACL" if ACCESS_ACL in self.acls else ""

@@ -592,7 +592,7 @@ async def _prepare_replicas(
         sources = [directories[name] for name in filled if remote and name in directories]
         needed = (await anyio.to_thread.run_sync(_bytes_by_holders, sources, anyio.from_thread.check_cancelled)).total()
         for name in remote:
-            space = (await nodes[name].statfs(Call(), ROOT_LOC)).statvfs
+            space = await nodes[name].statfs(Call(), ROOT_LOC)
             if space.blocks and needed > space.bfree * space.frsize:
                 raise _no_space(name, needed, space.bfree * space.frsize)
         with at_work(f"{args.spec}: comparing permissions"):

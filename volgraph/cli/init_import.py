@@ -19,6 +19,7 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Loc, Translator
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.translators import Posix
 from volgraph.translators.cluster.afr import mirror_labels
@@ -38,7 +39,7 @@ TRASH_DIRECTORY = b".trashcan"
 OFFSITE_KEY = "trusted.volgraph.follow.id"
 GLUSTERFS_KEYS = ("trusted.glusterfs.dht", "trusted.glusterfs.volume-id")
 SAMPLED_MAX = 200
-"""The number of objects per brick that are examined for traces of shards and arbiters."""
+"""How many objects in the root, and how many below it, are examined for traces of shards and arbiters."""
 ALL_XATTRS = Call(xdata={"list-xattr": 1})
 
 
@@ -54,7 +55,7 @@ class Brick:
     names: Collection[bytes] = ()
     """The entries of the root."""
     directories: set[Gfid] = field(factory=set)
-    """The subdirectories of the root."""
+    """Those among the sampled objects."""
     shard_bytes: int = 0
     has_arbiters: bool = False
 
@@ -89,23 +90,29 @@ async def read_bricks(members: Sequence[Member], wait: float) -> list[Brick]:
 
 async def _read_brick(member: Member, node: Translator) -> Brick:
     xattrs = (await node.lookup(ALL_XATTRS, ROOT_LOC)).xdata or {}
-    entries = [each for each in await entries_of(node, Call(), ROOT_GFID, attributes=True) if each.name not in NO_FILES]
-    objects = [each.iatt for each in entries if each.iatt is not None]
-    directories = {iatt.gfid for iatt in objects if iatt.is_dir}
-    brick = Brick(member, xattrs, labels_in(xattrs), {each.name for each in entries}, directories)
-    for _ in range(SAMPLED_MAX):
-        if not objects:
+    top_level = await _entries(node, ROOT_GFID)
+    brick = Brick(member, xattrs, labels_in(xattrs), {loc.name for loc in top_level})
+    top_level = top_level[:SAMPLED_MAX]
+    below = list[Loc]()
+    for _ in range(len(top_level) + SAMPLED_MAX):
+        if not (top_level or below):
             break
-        iatt = objects.pop()
+        loc = (top_level or below).pop()
         with suppress(OSError):  # a damaged object must not prevent the import
-            if iatt.is_dir:
-                below = await entries_of(node, Call(), iatt.gfid, attributes=True)
-                objects += [each.iatt for each in below if each.iatt is not None and each.name not in NO_FILES]
-                continue
-            found = (await node.lookup(ALL_XATTRS, Loc(iatt.gfid))).xdata or {}
+            reply = await node.lookup(ALL_XATTRS, loc)
+            found = reply.xdata or {}
             brick.shard_bytes = brick.shard_bytes or int.from_bytes(found.get(SHARD_KEY, b""), "big")
             brick.has_arbiters |= any(key.startswith(AFR_PREFIX) and found[key] == ARBITER_MARKER for key in found)
+            if reply.iatt.is_dir:
+                brick.directories.add(reply.iatt.gfid)
+                below += await _entries(node, reply.iatt.gfid)
     return brick
+
+
+async def _entries(node: Translator, gfid: Gfid) -> list[Loc]:
+    """Return the entries of a directory, subdirectories first, in the same order on every brick."""
+    entries = sorted(await entries_of(node, Call(), gfid), key=lambda each: (each.kind != DIRECTORY, each.name))
+    return [Loc(parent=gfid, name=each.name) for each in entries if each.name not in NO_FILES]
 
 
 async def with_namespace(bricks: Sequence[Brick], specs: Specs, wait: float) -> Sequence[Brick]:
@@ -115,7 +122,13 @@ async def with_namespace(bricks: Sequence[Brick], specs: Specs, wait: float) -> 
         return bricks
     beside, ids = os.path.dirname(specs.namespace.directory), {label.own for label in pools}
     paths = [os.path.join(beside, name) for name in sorted(os.listdir(beside)) if name.endswith(".namespace")]
-    candidates = await read_bricks([attrs.evolve(specs.namespace, directory=path) for path in paths], wait)
+    candidates = list[Brick]()
+    for path in paths:
+        try:
+            candidates += await read_bricks([attrs.evolve(specs.namespace, directory=path)], wait)
+        except OSError as error:
+            if error.errno not in (errno.EBUSY, errno.EACCES):  # it is another pool's, as these disks could be read
+                raise
     return [*bricks, *(each for each in candidates if any(ids & {*label.ids} for label in each.labels.values()))]
 
 

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.commands import command
+from tests.support.commands import command, shell
+from tests.support.docs import code_blocks
 from tests.support.init import FILES, files_in, fill, refused, snapshot, succeeds
 
 
@@ -25,10 +26,10 @@ def layout(spec="m.vol"):
     }
 
 
-def create(*words):
-    """Create a volume with files. Its spec is `lost.vol`."""
+def create(*words, spec="lost.vol"):
+    """Create a volume with files. Its members have one-letter names, and follow any options."""
     fill("a")
-    succeeds("init", "lost.vol", *words)
+    succeeds("init", *[each for each in words if len(each) > 1], spec, *[each for each in words if len(each) == 1])
 
 
 def create_from(members, *nodes, options=""):
@@ -104,9 +105,11 @@ def test_stale_member_stays_stale_at_another_path():
     assert files_in("a") == files_in("b") == {"trip/beach.jpg": "sand"}
 
 
-def test_spec_is_rewritten_while_the_volume_is_in_use():
-    create("a", "b")
-    with volgraph.open_sync("lost.vol"):
+def test_volume_in_use_is_refused_but_a_neighbour_in_use_is_no_obstacle():
+    create("--pool", "a", "b")
+    succeeds("init", "--pool", "other.vol", "c")
+    with volgraph.open_sync("other.vol"):
+        assert "in use" in command("init", "m.vol", "c").stderr
         succeeds("init", "m.vol", "b", "a")
     assert layout() == layout("lost.vol")
 
@@ -122,17 +125,16 @@ def test_arbiter_patterns_are_restored_or_asked_for():
 
 
 @pytest.mark.parametrize(
-    ("words", "survivors"), [("a b", "b"), ("a b c", "cb"), ("--tree a b c d", "dcb"), ("--pool b a", "b")]
+    ("words", "survivors"), [("b a", "a"), ("b a c", "ca"), ("--tree b a c d", "dca"), ("--pool a b", "a")]
 )
 def test_hints_recover_from_a_lost_spec_and_a_dead_disk(words, survivors):
-    fill("b")
-    succeeds("init", "m.vol", *words.split())
+    create(*words.split(), spec="m.vol")
     os.unlink("m.vol")
-    shutil.rmtree("a")
+    shutil.rmtree("b")
     os.mkdir("new")
 
     done = incomplete(*survivors)
-    completed = done.stdout.replace("/FILL-IN/a", "new")
+    completed = done.stdout.replace("/FILL-IN/b", "new")
     assert incomplete("new", *survivors).stdout == completed
     Path("m.vol").write_text(completed)
     assert [each.returncode for each in follow_hints(done.stderr)] == [0]
@@ -232,3 +234,7 @@ def test_trash_and_offsite_copy_are_reported_and_can_be_kept(shape):
     succeeds("trash", "restore", "m.vol", "/letter")
     succeeds("heal", "m.vol")
     assert Path("far/letter").read_text() == "dear"
+
+
+def test_example_of_the_guide(tmp_path):
+    assert "healthy" in shell(dict(code_blocks("docs/guide/lost-spec.md"))["sh"], tmp_path)

@@ -4,7 +4,8 @@ Such copies differ after an out-of-band edit or disk corruption. The rules are:
 
 1. There is a baseline, and only one copy has changed since: that copy is the source (see `sources_by_baseline`).
 2. The other copies are prefixes of one copy, and none is newer: it is the source, since the file has only grown. This
-   does not apply if a shorter copy is on a shared replica, whose other clients may have truncated the file.
+   does not apply if a shorter copy grants more access, or is on a shared replica, whose other clients may have
+   truncated the file.
 3. Otherwise each copy is a version: a split-brain, which the operator resolves.
 
 The module also detects two cases in which existing counters mislead: they were restored from a backup, or the file was
@@ -21,6 +22,7 @@ from itertools import product
 from volgraph.graph import Acknowledged, Answers, Gfid, Iatt, NewAttributes, Translator, fail
 from volgraph.graph.xdata import BASELINE_KEY, BYPASS_KEY, ENCODED_KEY
 from volgraph.translators.common.baseline import QUIESCENT_NS, Baseline, BaselineState
+from volgraph.translators.common.merge_access import Access
 from volgraph.translators.common.missed_changes import (
     CLOCKS_DIFFER_NS,
     NOTHING,
@@ -287,7 +289,7 @@ async def examine_contents(healing: HealContext, quick: bool = False) -> None:
     is_large = min(iatt.size for iatt in iatts.values()) > QUICK_BYTES_MAX
     if quick and shorter and is_large and ENCODED_KEY not in healing.xattrs[longest]:
         right = await sources_by_baseline(healing, [frozenset((child,)) for child in iatts], reads=False)
-        if right is None and shorter.isdisjoint(healing.afr.choice.shared) and not newer_and_shorter(iatts):
+        if right is None and _may_extend(healing, iatts, iatts.keys() - shorter):
             # The file has probably grown. If not, the heal will notice and keep both versions.
             await _blame(healing, iatts.keys() - shorter, shorter, NOTHING)
             return
@@ -308,13 +310,21 @@ async def examine_contents(healing: HealContext, quick: bool = False) -> None:
         if compared.alike:
             return
         right = await sources_by_baseline(healing, compared.groups)
-        if right is None and healing.afr.choice.shared & iatts.keys() <= compared.whole:
-            right = compared.superseding
+        if right is None and _may_extend(healing, iatts, compared.whole):
+            right = compared.whole
     if right:
         await _blame(healing, right, iatts.keys() - right, ours(healing.gfid))
     else:
         await mark_conflict(healing)
     healing.afr.replicas.ask_again(healing.gfid)
+
+
+def _may_extend(healing: HealContext, iatts: Mapping[int, Iatt], longest: Collection[int]) -> bool:
+    """Return whether the `longest` copies may overwrite the others, provided that those are their prefixes."""
+    shorter = iatts.keys() - longest
+    access = {child: Access.of(iatt, healing.xattrs[child]) for child, iatt in iatts.items()}
+    exposes = any(access[sink].is_wider_than(access[source]) for sink, source in product(shorter, longest))
+    return not exposes and shorter.isdisjoint(healing.afr.choice.shared) and not newer_and_shorter(iatts)
 
 
 async def mark_verified(healing: HealContext) -> None:
