@@ -32,6 +32,7 @@ nav:
           - guide/glusterfs.md
           - guide/trash.md
           - guide/operations.md
+          - guide/lost-spec.md
           - guide/reload.md
           - guide/troubleshooting.md
           - upgrading.md

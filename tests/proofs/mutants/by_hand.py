@@ -14,7 +14,7 @@ import anyio
 
 from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused, without_stamps
 from tests.proofs.mutants.stage import Person, stage
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, NewAttributes
 from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import Fate, FateKind
@@ -261,11 +261,25 @@ async def a_file_of_which_one_copy_is_shorter() -> None:
     async with stage(2, quorum_type="none") as (one,):
         fd = await one.make(b"f", b"all of it")
         await one.bricks[1].ftruncate(one.call, fd, 3)
+        await one.bricks[1].fsetattr(one.call, fd, NewAttributes(mtime_ns=1))
         must(
             (await one.afr.heal(full=True)).clean and one.alike,
             "heal-converges",
             "a beginning is taken for another version",
         )
+
+
+def newer_prefix_is_overwritten() -> AbstractContextManager[object]:
+    return mock.patch("volgraph.translators.cluster.afr.reconcile.inode.newer_and_shorter", lambda files: frozenset())
+
+
+async def truncated_file_beside_its_backup() -> None:
+    async with stage(2, quorum_type="none") as (one,):
+        fd = await one.make(b"f", b"all of it")
+        await one.bricks[1].ftruncate(one.call, fd, 3)
+        await one.bricks[0].fsetattr(one.call, fd, NewAttributes(mtime_ns=1))
+        await one.afr.heal(full=True)
+        must(not one.alike, "no-lost-versions", "the backup has replaced the newer file")
 
 
 # --- whole disks -----------------------------------------------------------------------------------------------------
@@ -511,6 +525,12 @@ BY_HAND_MUTANTS = (
         "a file that is still being copied is a version of its own",
         a_file_that_is_still_being_copied_is_a_version,
         by_scenario(a_file_of_which_one_copy_is_shorter),
+    ),
+    Mutant(
+        "L84",
+        "a newer file is overwritten by an older one of which it is a prefix",
+        newer_prefix_is_overwritten,
+        by_scenario(truncated_file_beside_its_backup),
     ),
     Mutant(
         "L28",
