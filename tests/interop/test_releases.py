@@ -26,6 +26,8 @@ import pytest
 
 import volgraph
 from tests.support.cases import soak, soak_except
+from tests.support.commands import command as run_command
+from tests.support.commands import shell
 from tests.support.gluster.our_server import our_server
 from tests.support.gluster.volfiles import volume
 from tests.support.releases import surface
@@ -801,17 +803,46 @@ def test_accepting_a_server_warns_about_servers_of_the_first_release(releases, n
 # --- lost specs ------------------------------------------------------------------------------------------------------
 
 
-@each_release
-@pytest.mark.parametrize("cluster", ["afr subvolumes C A B", "unify option namespace B subvolumes C A"])
-def test_init_rewrites_the_spec_of_released_bricks(release, cluster, tmp_path):
-    bricks, lost, new = [tmp_path / name for name in "abc"], tmp_path / "lost.vol", tmp_path / "new.vol"
-    for brick in bricks:
-        brick.mkdir()
-    nodes = [f"{brick.name.upper()} type storage/posix option directory {brick}" for brick in bricks]
-    lost.write_text("".join(f"volume {node} end-volume\n" for node in (*nodes, f"old type cluster/{cluster}")))
-    release.command("cp", lost, f"{lost}:/file")
+OLD_MIRROR, OLD_POOL = "afr subvolumes C A B", "unify option namespace B subvolumes C A"
 
-    CURRENT.command("init", new, *bricks)
-    top = volgraph.link(volgraph.load(new)).top
-    assert [top.name, *(child.name for child in top.children)] == ["old", *cluster.partition("subvolumes")[2].split()]
-    assert CURRENT.command("cat", f"{new}:/file") == lost.read_text()
+
+def released_volume(release, cluster, directory):
+    """Let a release store a file on the bricks `a`, `b` and `c`. Return its spec, which is also the file's text."""
+    spec = directory / "lost.vol"
+    for name in "abc":
+        (directory / name).mkdir()
+    nodes = [f"{name.upper()} type storage/posix option directory {directory / name}" for name in "abc"]
+    spec.write_text("".join(f"volume {node} end-volume\n" for node in (*nodes, f"old type cluster/{cluster}")))
+    release.command("cp", spec, f"{spec}:/file")
+    return spec
+
+
+@pytest.mark.parametrize(
+    ("version", "cluster"), [(FIRST, OLD_MIRROR), *product([SECOND, THIRD], [OLD_MIRROR, OLD_POOL])]
+)
+def test_init_rewrites_the_spec_of_released_bricks(release, cluster, tmp_path):
+    lost = released_volume(release, cluster, tmp_path)
+    assert run_command("init", "new.vol", *"abc", cwd=tmp_path).returncode == 0
+
+    top, names = volgraph.link(volgraph.load(tmp_path / "new.vol")).top, cluster.partition("subvolumes")[2]
+    assert top.name == "old"
+    assert [child.name for child in top.children] == (names.lower() if release.version == FIRST else names).split()
+    assert run_command("cat", "new.vol:/file", cwd=tmp_path).stdout == lost.read_text()
+
+
+def test_init_guesses_no_names_for_an_unhealed_mirror_of_the_first_release(releases, tmp_path):
+    lost = released_volume(releases(FIRST), OLD_MIRROR, tmp_path)
+    (tmp_path / "b").rename(tmp_path / "stale")
+    releases(FIRST).command("cp", __file__, f"{lost}:/file")
+
+    done = run_command("init", "new.vol", "a", "stale", "c", cwd=tmp_path)
+    assert (done.returncode, "/a blames B" in done.stderr) == (1, True), done.stderr
+
+
+def test_init_prints_a_spec_for_a_pool_of_the_first_release(releases, tmp_path):
+    lost = released_volume(releases(FIRST), OLD_POOL, tmp_path)
+    done = run_command("init", "--pool", "new.vol", "a", "c", cwd=tmp_path)
+
+    (tmp_path / "new.vol").write_text(done.stdout)
+    shell("; ".join(re.findall("hint: to .*, run: (.*)", done.stderr)), tmp_path)
+    assert run_command("cat", "new.vol:/file", cwd=tmp_path).stdout == lost.read_text()

@@ -216,7 +216,8 @@ def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member], Import | None]
 
 async def _existing_volume(args: argparse.Namespace, specs: Specs, members: Sequence[Member]) -> Import | None:
     """Add the volume that has used the members to `specs`. Return None if all members are new."""
-    if not (bricks := await read_bricks(members, args.wait)):
+    found = await read_bricks(members, args.wait)
+    if not (bricks := [brick for brick in found if brick.labels] or (found if args.pool else [])):
         return None
     others = [member for member in members if all(brick.member != member for brick in bricks)]
     imported = Import(specs, await with_namespace(bricks, specs, args.wait), others, args.merge)
@@ -329,6 +330,7 @@ def _check_directory(member: Member, beside: str) -> None:
             errno.EEXIST,
             f"{directory} {relation} a brick of another volume{f', {brick}' * (brick != directory)}",
             *[Remedy(f"to rewrite its lost spec, name {brick} itself")] * (brick != directory),
+            *[Remedy("if that is a pool whose spec is lost, add --pool")] * (brick == directory),
             EDIT_SPEC,
             Remedy(f"to use its files in a new volume, copy them to a new directory, without {STATE_DIRECTORY}"),
         )

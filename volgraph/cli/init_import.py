@@ -22,7 +22,7 @@ from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.translators import Posix
-from volgraph.translators.cluster.afr import mirror_labels
+from volgraph.translators.cluster.afr import blamed_replicas, mirror_labels
 from volgraph.translators.cluster.unify import pool_labels
 from volgraph.translators.common.cluster import NAMESPACE_ID, Label
 from volgraph.translators.storage.changelog import AFR_PREFIX, ARBITER_MARKER
@@ -58,6 +58,8 @@ class Brick:
     """Those among the sampled objects."""
     shard_bytes: int = 0
     has_arbiters: bool = False
+    blamed: Collection[str] = ()
+    """The replicas that it blames. This is read only if its label has no names, as with the first release."""
 
     @property
     def cipher(self) -> bytes:
@@ -73,7 +75,7 @@ def labels_in(xattrs: Mapping[str, bytes]) -> dict[str, Label]:
 
 
 async def read_bricks(members: Sequence[Member], wait: float) -> list[Brick]:
-    """Return the members on this machine that a mirror or a pool has used."""
+    """Return the members on this machine that are bricks."""
     bricks = []
     for member in (each for each in members if each.is_here):
         if os.path.isdir(os.path.join(member.directory, STATE_DIRECTORY)):
@@ -85,13 +87,15 @@ async def read_bricks(members: Sequence[Member], wait: float) -> list[Brick]:
             xattrs = {key: os.getxattr(member.directory, key) for key in os.listxattr(member.directory)}
             if pool_labels(xattrs):
                 bricks.append(Brick(member, xattrs, labels_in(xattrs), os.listdir(os.fsencode(member.directory))))
-    return [brick for brick in bricks if brick.labels]
+    return bricks
 
 
 async def _read_brick(member: Member, node: Translator) -> Brick:
     xattrs = (await node.lookup(ALL_XATTRS, ROOT_LOC)).xdata or {}
     top_level = await _entries(node, ROOT_GFID)
     brick = Brick(member, xattrs, labels_in(xattrs), {loc.name for loc in top_level})
+    if any("" in label.names for label in brick.labels.values()):
+        brick.blamed = await blamed_replicas(node, Call())
     top_level = top_level[:SAMPLED_MAX]
     below = list[Loc]()
     for _ in range(len(top_level) + SAMPLED_MAX):
@@ -152,6 +156,10 @@ class Import:
         """The members without labels, except for those that stand in for a missing one."""
         self.is_pool = self.has_mirror = self.needs_namespace = False
         self._specs, self._bricks, self._merge = specs, bricks, merge
+        if not any(brick.labels for brick in bricks):  # the first release did not label the disks of a pool
+            for brick in bricks:
+                brick.labels = {"pool": Label(os.fsencode(brick.member.directory), is_pool=True)}
+            self.gaps["the bricks record no layout"] = [Remedy("list only the pool's disks, not its former namespace")]
         self._clusters = set[str]()
         self._names = {name for brick in bricks for name in brick.labels}
         self.top = self._with_shards(self._subtree(bricks, "", {}, b""))
@@ -226,8 +234,11 @@ class Import:
         return self._specs.main.add("", name, "cluster/unify", {"namespace": namespace}, *children)
 
     def _mirror_options(self, name: str, label: Label, bricks: Sequence[Brick]) -> dict[str, str]:
-        if not all(label.names):
-            self.gaps[f"{name} has not recorded the names of its replicas"] = [Remedy("give them their former names")]
+        if "" in label.names and any(brick.blamed or brick.has_arbiters for brick in bricks):
+            self.gaps[f"{name} has pending counters, but has not recorded the names of its replicas"] = [
+                Remedy("give the replicas their former names, or a stale one will count as current"),
+                *(Remedy(f"{each.member} blames {', '.join(sorted(each.blamed))}") for each in bricks if each.blamed),
+            ]
         has_rules = any(each.replicate for brick in bricks for each in brick.labels.values())
         if any(brick.has_arbiters for brick in bricks) and not has_rules:
             self.gaps["some replicas are arbiters, by patterns that no heal has recorded"] = [

@@ -115,7 +115,10 @@ def test_volume_in_use_is_refused_but_a_neighbour_in_use_is_no_obstacle():
 
 
 def test_arbiter_patterns_are_restored_or_asked_for():
-    create_from("abc", "m type cluster/afr option replicate *:2 option self-heal-daemon off subvolumes C B A")
+    create_from("abc", "m type cluster/afr option self-heal-daemon off subvolumes C B A")
+    Path("lost.vol").write_text(Path("lost.vol").read_text().replace("subvolumes", "option replicate *:2 subvolumes"))
+    succeeds("rm", "lost.vol:/letter")
+    succeeds("cp", "source/letter", "lost.vol:/")
     assert "option replicate" in incomplete(*"abc").stderr
 
     succeeds("heal", "lost.vol")

@@ -270,7 +270,7 @@ async def a_file_of_which_one_copy_is_shorter() -> None:
 
 
 def newer_prefix_is_overwritten() -> AbstractContextManager[object]:
-    return mock.patch("volgraph.translators.cluster.afr.reconcile.inode.newer_and_shorter", lambda files: frozenset())
+    return mock.patch("volgraph.translators.cluster.afr.reconcile.inode.newer_and_shorter", return_value=frozenset())
 
 
 async def truncated_file_beside_its_backup() -> None:

@@ -29,6 +29,7 @@ Packages:
 from volgraph.graph.healing import HealItem, HealReport
 
 from .afr import Afr
+from .scan import blamed_replicas
 from .superblock import mirror_labels
 
-__all__ = ["Afr", "HealItem", "HealReport", "mirror_labels"]
+__all__ = ["Afr", "HealItem", "HealReport", "blamed_replicas", "mirror_labels"]

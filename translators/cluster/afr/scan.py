@@ -29,7 +29,14 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.walk import count_entries
 from volgraph.graph.xdata import PATH_KEY
-from volgraph.translators.storage.changelog import DIRTY_KEY, INDEX_GFID_OF_KEY, XATTROP_KEY
+from volgraph.translators.storage.changelog import (
+    AFR_PREFIX,
+    DIRTY_KEY,
+    INDEX_GFID_OF_KEY,
+    XATTROP,
+    XATTROP_KEY,
+    marked,
+)
 
 from .changelog import Changelog
 from .listing import entries_of, list_entries
@@ -191,6 +198,16 @@ async def index_of(node: Translator, call: Call, indices: Sequence[str] = INDICE
                 return None
             raise
     return gfids
+
+
+async def blamed_replicas(brick: Translator, call: Call) -> set[str]:
+    """Return the names under which a brick has pending counters, whichever mirror has stored them."""
+    keys = set[str]()
+    for gfid in {ROOT_GFID, *(await index_of(brick, call) or ())}:
+        await checkpoint()
+        if found := await find_on(brick, call.with_xdata({"list-xattr": 1}), Loc(gfid)):
+            keys |= {key for key, value in (found.xdata or {}).items() if XATTROP in marked({key: value})}
+    return {key.removeprefix(AFR_PREFIX) for key in keys if ".volgraph-" not in key}
 
 
 def _gfids_of(entries: Iterable[Entry]) -> set[Gfid]:
