@@ -191,7 +191,7 @@ def test_replaced_disk_is_refused():
     create("a", "b")
     os.rename("b", "old")
     os.mkdir("b")
-    succeeds("heal", "--accept", "b", "lost.vol")
+    succeeds("accept", "lost.vol", "b")
 
     for members in (["old", "a"], ["old", "a", "b"]):
         assert "/old was replaced" in refused("m.vol", *members)
@@ -221,7 +221,7 @@ def test_content_transforms_are_left_to_complete(nodes):
     Path("m.vol").write_text(incomplete("a", "b").stdout.replace("/FILL-IN/", ""))
     assert [each[0] for each in layout().values()] == [each[0] for each in layout("lost.vol").values()]
     assert contents() == FILES
-    succeeds("heal", "--verify", "m.vol")
+    succeeds("scrub", "m.vol")
 
 
 @pytest.mark.parametrize("shape", [[], ["--pool"]])

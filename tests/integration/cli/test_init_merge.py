@@ -36,7 +36,7 @@ def join():
     succeeds("init", "m.vol", "a", "gone")
     succeeds("init", "other.vol", "b", "spare")
     Path("m.vol").write_text(Path("m.vol").read_text().replace("directory gone", "directory b"))
-    return command("heal", "--accept", "gone", "--join", "m.vol")
+    return command("accept", "--join", "m.vol", "gone")
 
 
 def merge():
