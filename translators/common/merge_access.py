@@ -11,7 +11,7 @@ import logging
 import os
 import stat
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from itertools import permutations
 
 from volgraph.graph import ROOT_GFID, Call, Gfid, Iatt, Loc, NewAttributes, Translator, Xdata
@@ -73,7 +73,12 @@ def restricted_mode(mode: int, others: Collection[int]) -> int:
     return stat.S_IMODE(mode)
 
 
-async def restrict_directories(joining: Sequence[Translator], call: Call, volume: Translator | None = None) -> None:
+async def restrict_directories(
+    joining: Sequence[Translator],
+    call: Call,
+    volume: Translator | None = None,
+    progress: Callable[[str], None] = lambda path: None,
+) -> None:
     """Reduce the modes of same-named directories to the rights that all of them grant.
 
     `volume` is a replica of the volume that the trees join. It has users, so it is never restricted. Raise EPERM, with
@@ -81,6 +86,7 @@ async def restrict_directories(joining: Sequence[Translator], call: Call, volume
     """
     changes = list[tuple[Translator, str, Iatt, int]]()
     async for path, found in _common_directories([*([volume] if volume else []), *joining], call):
+        progress(path)
         for (node, wide), (other, narrow) in permutations(found.items(), 2):
             is_overwritten = other is volume and path == "/"  # a new replica gets the attributes of the volume's root
             can_restrict = node is not volume and (is_overwritten or wide.principals == narrow.principals)

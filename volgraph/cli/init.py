@@ -19,7 +19,6 @@ import os
 import stat
 import subprocess
 import sys
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
@@ -59,7 +58,7 @@ from .common import (
     seconds,
 )
 from .heal import SHOWN, opened_to_heal, progress_shown
-from .heal_output import PeriodicProgress, found_lines, is_left, lines_of, obstacles
+from .heal_output import found_lines, is_left, lines_of, obstacles
 from .init_import import ALL_XATTRS, Import, labels_in, read_bricks, with_namespace
 from .init_specs import Member, SpecFile, Specs, parse_member, with_names, with_ports
 
@@ -358,8 +357,8 @@ def _walk(
     top: str, verb: str, on_error: Callable[[OSError], object] = lambda error: None
 ) -> Iterator[os.DirEntry[str]]:
     """Yield the entries below a directory, and show their count. A brick's state directory is not entered."""
-    title, todo, count = f"{verb} {top}", [top], 0
-    with at_work(title, PeriodicProgress(title, time.monotonic).say) as say:
+    todo, count = [top], 0
+    with at_work(f"{verb} {top}") as say:
         while todo:
             try:
                 with os.scandir(todo.pop()) as entries:
@@ -597,8 +596,8 @@ async def _prepare_replicas(
             space = await nodes[name].statfs(Call(), ROOT_LOC)
             if space.blocks and needed > space.bfree * space.frsize:
                 raise _no_space(name, needed, space.bfree * space.frsize)
-        with at_work(f"{args.spec}: comparing permissions"):
-            await restrict_directories([nodes[name] for name in filled], Call(pid=-1))
+        with at_work(f"{args.spec}: comparing permissions") as say:
+            await restrict_directories([nodes[name] for name in filled], Call(pid=-1), progress=say)
         modes = {name: (await node.stat(Call(), ROOT_LOC)).iatt.mode for name, node in nodes.items()}
         for name in empty:
             mode = restricted_mode(modes[name], [modes[each] for each in filled or names])
