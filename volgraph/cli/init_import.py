@@ -153,7 +153,7 @@ class Import:
         self.gaps = dict[str, list[Remedy]]()
         """The reasons why the operator must complete the spec."""
         self.others = list(others)
-        """The members without labels, except for those that stand in for a missing one."""
+        """The members without labels, except for those that replace a missing one."""
         self.is_pool = self.has_mirror = self.needs_namespace = False
         self._specs, self._bricks, self._merge = specs, bricks, merge
         if not any(brick.labels for brick in bricks):  # the first release did not label the disks of a pool

@@ -527,7 +527,7 @@ BY_HAND_MUTANTS = (
         by_scenario(a_file_of_which_one_copy_is_shorter),
     ),
     Mutant(
-        "L84",
+        "L85",
         "a newer file is overwritten by an older one of which it is a prefix",
         newer_prefix_is_overwritten,
         by_scenario(truncated_file_beside_its_backup),
