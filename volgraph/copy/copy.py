@@ -259,7 +259,8 @@ class Copy:
 
         async def finish(item: _Item) -> None:
             with suppress(OSError):
-                await self._finish(item)
+                if mode_bits.S_ISDIR((await self.target.stat(item.there, item.is_top)).st_mode):
+                    await self._finish(item)
 
         with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True):
             for _, level in groupby(sorted(self._unfinished.values(), key=depth, reverse=True), depth):
@@ -280,6 +281,10 @@ class Copy:
         except FileExistsError:
             if not mode_bits.S_ISDIR((await self.target.stat(item.there, item.is_top)).st_mode):
                 raise
+        except BaseException as error:
+            if not isinstance(error, Exception):  # after a cancellation, the directory may exist
+                self._unfinished[item.there] = item
+            raise
         self._unfinished[item.there] = item
         if item.is_top:
             self._goal = (await self.target.stat(item.there, True)).st_ino

@@ -661,7 +661,15 @@ class VolumeTree:
             return False
 
     async def mkdir(self, path: str) -> None:
-        await self.volume.mkdir(path, 0o700)
+        """Create a directory. A cancelled caller waits for the outcome, since it must still set the mode."""
+        making = self.volume.graph.tasks.start(self.volume.mkdir(path, 0o700))
+        try:
+            await making
+        except BaseException as error:
+            if not isinstance(error, Exception):  # a cancellation
+                with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True), suppress(OSError):
+                    await making
+            raise
 
     async def symlink(self, target: str, path: str) -> None:
         await self.volume.symlink(target, path)

@@ -185,9 +185,12 @@ def test_cancelled_copy_removes_its_file_on_a_link_of_10_mbit(large, after):
     simulate(main)
 
 
-@pytest.mark.parametrize("after", [0.15, 0.25, 0.33, 0.5])
-def test_cancelled_copy_finishes_its_directories(tmp_path, after):
-    source = source_tree(tmp_path / "source")
+@pytest.mark.parametrize("round_trips", range(4, 14))
+def test_cancelled_copy_finishes_its_directories(tmp_path, round_trips):
+    source, after = tmp_path / "source", (round_trips + 0.25) * ROUND_TRIP
+    for name in "abc":
+        (source / name / "d").mkdir(parents=True)
+        (source / name / "f").write_bytes(b"data")
 
     async def main():
         async with served([Memory("a"), Memory("b")]) as volume:
