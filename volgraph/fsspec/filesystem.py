@@ -22,7 +22,7 @@ from fsspec import AbstractFileSystem
 from fsspec.asyn import AsyncFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.compression import compr
-from fsspec.config import apply_config
+from fsspec.config import apply_config, conf
 from fsspec.core import get_compression
 from fsspec.utils import isfilelike, stringify_path
 
@@ -55,6 +55,8 @@ from .workarounds import consistent_find, first_of_list, makes_parents, read_by_
 
 R = TypeVar("R")
 
+BATCH_SIZE = 64
+"""The default number of concurrent calls. fsspec's is 1,280, but each may hold files open on a server."""
 OPTIONS_OF_FSSPEC = frozenset(("batch_size", "loop", "listings_expiry_time", "max_paths", "use_listings_cache"))
 """The options that every fsspec file system accepts."""
 IN_TRANSACTION = 'transaction cannot roll that back: write the whole file with "wb", or do this after the commit'
@@ -132,6 +134,8 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
                 " gluster://HOST/VOLUME:/path. With fsspec.generic add inst_kwargs={'default_method':"
                 " 'options'}, or the URL is ignored"
             )
+        if conf.keys().isdisjoint(("gather_batch_size", "nofiles_gather_batch_size")):
+            options.setdefault("batch_size", BATCH_SIZE)
         super().__init__(asynchronous=True, **options)  # True avoids fsspec's loop thread; the volume has its own
         self.asynchronous = asynchronous
         self.spec = os.fspath(spec)

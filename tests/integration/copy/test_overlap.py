@@ -3,10 +3,12 @@
 import errno
 import os
 import resource
+from contextlib import closing
 from operator import itemgetter
 from random import Random
 
 import anyio
+import fsspec
 import pytest
 
 from benchmarks.tiers import LimitedUplinks
@@ -309,3 +311,20 @@ async def test_directory_caches_of_four_bricks_fit_1024_open_files(tmp_path):
             await volume.makedirs(f"/{number}/d")
         assert (await volume.pending()).clean
         assert len(os.listdir("/proc/self/fd")) < 600
+
+
+@pytest.mark.anyio
+@pytest.mark.usefixtures("open_files_limit")
+async def test_fsspec_batch_fits_1024_open_files_on_the_server(tmp_path):
+    def overwrite_all(port):
+        options = f" option remote-host 127.0.0.1:{port}\n option remote-subvolume disk0\n"
+        spec = f"volume client\n type protocol/client\n{options}end-volume\n"
+        with closing(fsspec.filesystem("volgraph", spec=spec)) as fs:
+            fs.pipe({f"/{number}": b"new" for number in range(1100)})
+
+    stack = Stack("server", tmp_path)
+    async with stack.opened():
+        for number in range(1100):
+            (tmp_path / f"disk0/{number}").touch()
+        await anyio.to_thread.run_sync(overwrite_all, stack.volumes[0].graph.top.port)
+    assert {path.read_bytes() for path in tmp_path.glob("disk0/[0-9]*")} == {b"new"}
