@@ -129,3 +129,15 @@ def test_hint_names_the_backup_file_of_an_editor(notes):
 
     hint = trash("restore", "notes.vol", "/n.txt").stderr.partition("run: volgraph trash")[2]
     assert paths(*shlex.split(hint)) == ["/n.txt~"]
+
+
+@pytest.mark.parametrize(("keep", "seconds", "warns"), [("14", 14, True), ("14s", 14, False), ("1d", 86400, False)])
+def test_check_and_open_warn_of_keep_without_a_unit(notes, tmp_path, caplog, keep, seconds, warns):
+    (tmp_path / "notes.vol").write_text(BLOCKS["vol"].replace("keep 14d", f"keep {keep}"))
+
+    checked = command("check", "notes.vol")
+    with volgraph.open_sync("notes.vol") as volume:
+        assert volume.graph.top.keep == seconds
+
+    assert checked.returncode == 0
+    assert ["seconds" in output for output in (checked.stderr, caplog.text)] == [warns] * 2

@@ -42,7 +42,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph.admin import members_of
-from volgraph.graph.options import Converted, boolean, duration, share, size, text, words
+from volgraph.graph.options import Converted, OptionType, boolean, duration, share, size, text, words
 from volgraph.graph.sparse import SparseReader, write_sparse
 from volgraph.translators.base import Change, ChangeHook, Files
 
@@ -204,6 +204,22 @@ class _CannotKeep(Exception):
     """An object cannot be kept, and its change must go ahead all the same. The argument is the reason."""
 
 
+class _BareSeconds(float):
+    """A duration whose text has no unit. Its author may have meant days."""
+
+
+def _read_retention(value: str) -> float:
+    seconds: float = duration(low=1).read(value)
+    return seconds if value[-1].isalpha() else _BareSeconds(seconds)
+
+
+def _check_retention(value: float) -> float:
+    return value if isinstance(value, _BareSeconds) else float(duration(low=1).check(value))
+
+
+_RETENTION = OptionType("time", _read_retention, _check_retention)
+
+
 @attrs.define(eq=False)
 class Trash(ChangeHook, Placed):
     """Keep files that are removed, replaced, truncated or overwritten, for `volgraph trash restore`.
@@ -224,7 +240,7 @@ class Trash(ChangeHook, Placed):
 
     trash: bool | None = option(boolean, default=None, help="off: keep nothing; on unless brick-path is set")
     trash_dir: str = option(text, default=".trashcan", help="the name of the trash directory in the root")
-    keep: Converted[float] = option(duration(low=1), default=30 * 86400.0, help="how long items are kept")
+    keep: Converted[float] = option(_RETENTION, default=30 * 86400.0, help="how long items are kept")
     max_size: Converted[Share] = option(share, default=Share(percent=10), help="the space that all items may take")
     trash_max_filesize: Converted[int | None] = option(size(), default=None, help="larger files are never kept")
     max_copy_size: Converted[int] = option(
@@ -296,7 +312,15 @@ class Trash(ChangeHook, Placed):
     def placement(self) -> Placement:
         return Placement(assumes={Assumption.WHOLE_VOLUME, Assumption.WHOLE_FILES}) if self.active else Placement()
 
+    def warnings(self) -> Sequence[str]:
+        if not (self.active and isinstance(self.keep, _BareSeconds)):
+            return ()
+        number = f"{self.keep:.15g}"
+        return [f"keep {number} means {number} seconds: write {number}d for days, or {number}s for seconds"]
+
     async def start(self) -> None:
+        for warning in self.warnings():
+            log.warning("%s: %s", self.name, warning)
         if self.active:
             self._as_root = Files(self.child, ROOT)
             if not self.graph.options.dry_run:
