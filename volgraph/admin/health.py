@@ -382,7 +382,15 @@ def _outage(nodes: Sequence[NodeStatus]) -> Iterator[Problem]:
     for node in filter(_is_missing, nodes):
         remedies = remedies_in(node.problems_of(Impact.OFFLINE))
         if node.name in mirror_of:
-            remedies += tuple(_last_resorts(mirror_of[node.name], node))
+            mirror = mirror_of[node.name]
+            if any(child.is_up for child in mirror.children):
+                remedies += tuple(_fill_new_disks(node))
+            remedies += tuple(_last_resorts(mirror, node))
+        elif node.has(Code.BLANK) and not any(each.is_mirror or each.is_pool for each in nodes):
+            remedies += (  # the cluster is in a client, which cannot accept the disk while the brick is down
+                Remedy(f"if the disk of {node.name} is not mounted, mount it"),
+                Remedy(f"only if {node.name} has a new disk, restart its server, and check the status on a client"),
+            )
         if remedies or not (node.reason and any(child.reason == node.reason for child in node.children)):
             yield Problem(Code.OFFLINE, node.name, f"{node.name} is offline{_because(node)}", remedies, Impact.OFFLINE)
 
@@ -434,6 +442,15 @@ def _quarantined(cluster: NodeStatus, child: NodeStatus) -> Problem:
     return Problem(first.code, child.name, message, remedies_in(problems))
 
 
+def _fill_new_disks(replica: NodeStatus) -> Iterator[Remedy]:
+    """Yield the remedies for the blank disks of an offline replica. The innermost mirror has to fill each."""
+    if inner := next((node for node in nodes_of(replica) if node.is_mirror and not node.is_up), None):
+        for child in inner.children:
+            yield from _fill_new_disks(child)
+    elif any(cause.code == Code.BLANK for cause in _causes(replica)):
+        yield Remedy.run(f"if {replica.name} has a new disk, to fill it from the others", "accept", replica.name)
+
+
 def offline(cluster: NodeStatus, child: NodeStatus) -> Problem:
     """Return the finding for an offline child of a cluster that is up."""
     causes, name = _causes(child), child.name
@@ -444,8 +461,8 @@ def offline(cluster: NodeStatus, child: NodeStatus) -> Problem:
         remedies += (_run(f"in a few seconds, to see whether {name} has its own disk", "status"),)
     elif cluster.is_mirror:
         remedies += (_run(f"when {name} is back", "heal"),)
-    if cluster.is_mirror and Code.BLANK in codes:
-        remedies += (Remedy.run(f"if {name} has a new disk, to fill it from the others", "accept", name),)
+    if cluster.is_mirror:
+        remedies += tuple(_fill_new_disks(child))
     since = "" if child.away_since is None else f" since {moment(child.away_since)}"
     return Problem(Code.OFFLINE, name, f"{_title(cluster, child)} is offline{since}{_because(child)}", remedies)
 

@@ -147,10 +147,10 @@ async def _list_mounts(args: argparse.Namespace) -> int:
 
 
 async def _health(args: argparse.Namespace, may_retry: bool = True) -> Health:
-    from ..daemon.reloads import health_if_edited
+    from ..daemon.reloads import health_from_runner
     from ..fuse.mountpoint import is_mount
 
-    if (health := await health_if_edited(args.spec, spec_options_of(args))) is not None:
+    if (health := await health_from_runner(args.spec, spec_options_of(args))) is not None:
         return health
     if is_mount(args.spec):
         from ..fuse.status import ask

@@ -24,13 +24,13 @@ from typing import Any
 
 import anyio
 
-from volgraph.graph import Graph
+from volgraph.graph import Graph, State
 from volgraph.graph._attrs import frozen
 from volgraph.graph.graph import Origin, exported_volume
 from volgraph.graph.status import Code, Impact, Problem, Remedy, SpecWords, refusal
 from volgraph.graph.status.probe import with_problems
 from volgraph.graph.status.text import lines, other_notes, remedies_of
-from volgraph.graph.status.tree import NodeStatus
+from volgraph.graph.status.tree import NodeStatus, nodes_of
 from volgraph.volspec import Spec, SpecError, parse
 from volgraph.volspec.reading import SCHEME
 from volgraph.volspec.source import FILE_SIZE_MAX
@@ -153,11 +153,15 @@ class Reloader:
                     findings = judge(await self._status(), words).findings  # every start briefly looks for heals
                     outcome["lines"] += lines(*(each for each in findings if each.code != Code.HEALING))
             return outcome
-        is_other_volume = request["options"] not in ([], list(graph.options.spec_options))
-        if is_other_volume or (problem := await self._edit(name)) is None:
-            return None
-        tree = await self._status()
-        return judge(with_problems(tree, (*tree.problems, problem)), words).as_json()
+        has_same_options = request["options"] == list(graph.options.spec_options)
+        if (has_same_options or not request["options"]) and (problem := await self._edit(name)) is not None:
+            tree = await self._status()
+            return judge(with_problems(tree, (*tree.problems, problem)), words).as_json()
+        if has_same_options and graph.top.state is State.DOWN:
+            tree = await self._status()
+            if any(node.has(Code.BLANK) or node.has(Code.REPLACED) for node in nodes_of(tree)):
+                return judge(tree, words).as_json()
+        return None
 
     async def _status(self) -> NodeStatus:
         await self._graph.heard_from_top(QUERY_SECONDS)  # a keeper may have only just started
@@ -278,9 +282,10 @@ async def running_spec(directory: str) -> Spec | None:
     return None
 
 
-async def health_if_edited(name: str, options: Sequence[str] = ()) -> Health | None:
-    """Return the health as seen by a process whose spec file has been edited, with that fact. None if there is none.
+async def health_from_runner(name: str, options: Sequence[str] = ()) -> Health | None:
+    """Return the health as seen by a process that opening the spec may not reach, or None if there is none.
 
+    Either its spec file has been edited, or it is down because a disk was swapped, along with its control socket.
     `options`, such as `--set`, select among processes that use one file for different volumes.
     """
     for runner in runners_of(name):
