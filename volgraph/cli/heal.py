@@ -70,7 +70,6 @@ from .heal_output import (
     print_hints,
     quarantine_lines,
     report_as_json,
-    run_heal,
 )
 from .versions import count_conflict_copies_among, versions
 
@@ -533,7 +532,7 @@ async def _forget(args: argparse.Namespace, where: VolumePath, name: str) -> int
     remove = Remedy(f"remove {name} from {SPEC}")
     print(printable(f"{name} is forgotten"))
     if name in children_of_pools(in_spec) or not replicas:
-        print_hints(spec, remove, run_heal("if it had files, their entries remain; to list them"))
+        print_hints(spec, remove, Remedy.run("if it had files, their entries remain; to list them", "heal"))
         return 0
     print(printable(f"warning: {name} may have newer files{f': {last_change}' if last_change else ''}"))
     for replica in left.empty:
@@ -544,7 +543,8 @@ async def _forget(args: argparse.Namespace, where: VolumePath, name: str) -> int
     print_hints(
         spec,
         *[remove] * (name in replicas),
-        *[run_heal("if only a part of a file is left, to see how to use it", "--info")] * any(left.incomplete.values()),
+        *[Remedy.run("if only a part of a file is left, to see how to use it", "heal", "--info")]
+        * any(left.incomplete.values()),
         Remedy.run("if the disk is found again, to list what differs", "accept", name),
     )
     return 0

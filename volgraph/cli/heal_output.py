@@ -33,10 +33,6 @@ if TYPE_CHECKING:
     from volgraph.graph.admin import Finding
 
 
-def run_heal(purpose: str, *options: str, path: str = "/") -> Remedy:
-    return Remedy(purpose, ("volgraph", "heal", *options, SPEC if path == "/" else f"{SPEC}:{path}"))
-
-
 def lines_of(
     report: HealReport,
     spec: SpecWords,
@@ -109,7 +105,7 @@ def obstacles(report: HealReport, offline: Sequence[str]) -> Iterator[Problem]:
         yield Problem(Code.READ_ONLY, names, f"{names} is read-only", (status, REPEAT))
     if damaged := [item for item in report.failed if item.code is HealCode.DAMAGED]:
         names = ", ".join(sorted({name for item in damaged for name in item.damaged}))
-        repair = run_heal("unmount the disk, repair it with fsck and mount it again; then")
+        repair = Remedy.run("unmount the disk, repair it with fsck and mount it again; then", "heal")
         yield Problem("damaged", names, f"the file system of {names} is damaged", (repair,))
     if names := ", ".join(
         sorted({name for item in report.failed for name, code in item.errors if name and code == errno.EIO})
@@ -254,7 +250,7 @@ def _conflict_lines(conflicts: Sequence[ConflictAt], spec: SpecWords, limit: flo
             shown = sorted(each.path for each in group)
             yield from (printable(f"    {each}") for number, each in enumerate(shown) if number < limit)
             if len(shown) > limit:
-                more = run_heal(f"to see {len(shown) - int(limit):,} more", "--info", "--list")
+                more = Remedy.run(f"to see {len(shown) - int(limit):,} more", "heal", "--info", "--list")
                 yield f"    {hint(more, spec)}"
         others = below[path] - sum(each.path != path for each in group)
         if others:

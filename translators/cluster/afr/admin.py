@@ -332,10 +332,6 @@ async def _possibly_unequal(afr: Assembly, gfids: Sequence[Gfid]) -> list[Gfid]:
 # --- checks before a membership change --------------------------------------------------------------------------------
 
 
-def _heal(purpose: str, *options: str) -> Remedy:
-    return Remedy(purpose, ("volgraph", "heal", *options, SPEC))
-
-
 async def _require_complete_replica(afr: Assembly, leaving: int) -> None:
     """Raise EBUSY if, without this replica, the mirror would be down or would lack data."""
     replicas, name = afr.replicas, afr.replicas.name_of(leaving)
@@ -349,14 +345,14 @@ async def _require_complete_replica(afr: Assembly, leaving: int) -> None:
         complete -= lacking(found)
         has_conflict = has_conflict or is_conflict(afr, found)
     if any(others.isdisjoint(range(number)) for number in afr.wanted_copies.numbers):
-        more = _heal("raise the replica count of these files with option replicate")
+        more = Remedy.run("raise the replica count of these files with option replicate", "heal")
         raise refusal(errno.EBUSY, f"only {name} has the contents of some files", more)
     if any(complete.isdisjoint(range(number)) for number in afr.wanted_copies.numbers):
         if has_conflict or await entry_conflicts(afr, marked):
-            resolve = _heal("to see how to resolve it", "--info")
+            resolve = Remedy.run("to see how to resolve it", "heal", "--info")
             raise refusal(errno.EBUSY, f"{name} has a version of a file that is in conflict", resolve)
         names = " and ".join(map(replicas.name_of, sorted(others)))
-        raise refusal(errno.EBUSY, f"{name} is the only complete replica", _heal(f"to complete {names}"))
+        raise refusal(errno.EBUSY, f"{name} is the only complete replica", Remedy.run(f"to complete {names}", "heal"))
 
 
 async def _remaining(afr: Assembly, name: str) -> Remaining:

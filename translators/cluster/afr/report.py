@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from typing import TypeVar
 
 from volgraph.graph import Iatt
-from volgraph.graph.status import SPEC, Remedy
 
 DAMAGED_ON = "damaged on the disk of"
 """The prefix of the reason for an object that a replica's file system cannot read."""
@@ -37,8 +36,3 @@ def difference(one: str, first: Iatt, two: str, second: Iatt) -> str:
     if first.mode != second.mode and not first.is_symlink:
         return f"its mode is {first.mode & 0o7777:o} on {one}, {second.mode & 0o7777:o} on {two}"
     return ""
-
-
-def heal_command(purpose: str, *options: str) -> Remedy:
-    """Return the remedy of running `volgraph heal` with these options."""
-    return Remedy(purpose, ("volgraph", "heal", *options, SPEC))

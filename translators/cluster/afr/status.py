@@ -26,7 +26,6 @@ from .membership.state import Member, Members, Reject, Rejection
 from .membership.state import State as MemberState
 from .options import no_journal_warning
 from .replica_set import ReplicaSet
-from .report import heal_command
 from .scan import walk
 
 FACTS = {
@@ -172,7 +171,7 @@ class AfrStatus(Diagnosable):
             case Reject.BLANK if has_source or lost:
                 # Accepting an empty mount point would put a replica on the system disk and strand newer files.
                 if self.afr.state is State.UP:
-                    yield heal_command(f"if the disk of {name} is not mounted, mount it; then")
+                    yield Remedy.run(f"if the disk of {name} is not mounted, mount it; then", "heal")
                 else:
                     yield Remedy(f"if the disk of {name} is not mounted, mount it")
                 yield Remedy.run(f"only if {name} is a new replica or has a new disk, to fill it", "accept", name)
@@ -359,7 +358,7 @@ class AfrStatus(Diagnosable):
                 verify = Remedy.run("to compare all files and give each replica what it lacks", "scrub")
                 return [Problem("entries-differ", afr.name, fact, (verify,))]
         if not await NumberOfCopies(afr).is_settled():
-            apply = heal_command("to create the missing copies and then remove the surplus ones")
+            apply = Remedy.run("to create the missing copies and then remove the surplus ones", "heal")
             return [Problem("replica-counts", afr.name, "files may not have the configured number of copies", (apply,))]
         return []
 
