@@ -304,7 +304,9 @@ class _Scan:
             if location in self._records:
                 self._records.remove(location)
                 try:
-                    await remove_xattrs(caller.top, call, entry.loc.gfid, (REMOVED_DIRECTORY_KEY, RECORD_KEY))
+                    await caller.wind(
+                        remove_xattrs, caller.top, call, entry.loc.gfid, (REMOVED_DIRECTORY_KEY, RECORD_KEY)
+                    )
                 except OSError as error:
                     if error.errno not in GONE:
                         raise

@@ -32,6 +32,7 @@ FREE_BYTES = 4 << 20
 RESERVE_BYTES = 64 << 20
 """A disk counts as full with less than this or 1 % free, whichever is smaller."""
 
+REMOVED_PER_YIELD = 64
 GONE = (errno.ENOENT, errno.ESTALE)
 
 
@@ -197,9 +198,10 @@ class Expiry:
     async def _remove(self, objects: Sequence[_Object], batches: Sequence[_StoredBatch], reason: str | None) -> bool:
         """Remove as many objects as possible, and return whether there were any. An early expiry has a `reason`."""
         has_removed = False
-        for batch, group in groupby(objects, lambda each: each.batch):
+        for (batch, _), group in groupby(enumerate(objects), lambda at: (at[1].batch, at[0] // REMOVED_PER_YIELD)):
+            await self.node.seams.clock.sleep(0)  # only here, so that no cancellation separates a removal from its flag
             parents = set[str]()
-            for each in group:
+            for _, each in group:
                 if await self._unlink(each):
                     has_removed = True
                     parents.update(prefixes(each.path)[:-1])

@@ -18,6 +18,7 @@ from volgraph.graph import Gfid, Iatt, Loc
 from volgraph.graph._attrs import define, field
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.healing import NameChange
+from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.common.merge_access import Access
 from volgraph.translators.common.missed_changes import LACKED, PreImage, ours
 
@@ -174,7 +175,8 @@ class EntryActions:
         """By path, whether the removal succeeded. A disk that cannot be written refuses it."""
 
         async def remove(place: Loc, iatt: Iatt) -> bool:
-            """Unlink or set new_place one object. Return True instead if it is a directory that has to be emptied."""
+            """Unlink or set aside one object. Return True instead if it is a directory that has to be emptied."""
+            await checkpoint()
             if await self.healing.any_has(self.healing.witnesses(holders, self.sources), iatt.gfid):
                 await self.mark_misplaced(child, place, iatt, stays=place.parent == self.healing.gfid and not needed)
                 return False
@@ -197,6 +199,7 @@ class EntryActions:
                         if entry.iatt is not None and await remove(Loc(parent=below.gfid, name=entry.name), entry.iatt)
                     ]
             for place in reversed(directories):
+                await checkpoint()
                 await node.rmdir(call, place)
                 gone[paths[place.gfid]] = True
                 await forget(self.healing.afr, call, place.gfid, [child], self.sources - {child})
@@ -217,6 +220,7 @@ class EntryActions:
         async for directory in walk([healing.child(child)], healing.call, loser.gfid):
             entries, directory.entries = directory.entries, []
             for entry in entries:
+                await checkpoint()
                 if entry.iatt is not None and await healing.any_has(winners, entry.iatt.gfid):
                     await self.mark_misplaced(
                         child, Loc(parent=directory.gfid, name=entry.name), entry.iatt, stays=False

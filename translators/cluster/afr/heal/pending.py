@@ -11,11 +11,10 @@ from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 
-import anyio.lowlevel
-
 from volgraph.graph import ROOT_LOC, Answers, Gfid, Loc, LookedUp, Translator, children_first
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.healing import Backlog
+from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.walk import count_entries
 from volgraph.translators.common.missed_changes import LACKED
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
@@ -115,6 +114,7 @@ async def damaged_names(afr: ReplicaSet, directories: Sequence[Gfid]) -> dict[st
     for directory in directories[:DIRECTORIES_MAX]:
         missed = await first_journal_page(afr, call, directory)
         for name, copies in islice(missed.items(), NAMES_MAX):
+            await checkpoint()
             outcomes = await look(afr, call, Loc(parent=directory, name=name))
             for child in sorted(copies):
                 if child in outcomes and outcomes[child].errno in DAMAGED:
@@ -152,7 +152,7 @@ async def copies_with_counters(
     waiting = iter(gfids)
     while some := list(islice(waiting, ASKED_AT_ONCE)):
         count_entries(len(some))
-        await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+        await checkpoint()
         asked = afr.replicas.up if on is None else on
         children, answers = [afr.children[child] for child in sorted(asked)], Answers[LookedUp]()
         asking = afr.replicas.own_call().with_xdata(dict(afr.replicas.keys.asked))

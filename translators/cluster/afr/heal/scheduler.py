@@ -21,6 +21,7 @@ from volgraph.graph import ROOT_GFID, Answers, Call, Fd, Gfid, Iatt, Loc, Looked
 from volgraph.graph._attrs import define, field
 from volgraph.graph.features import LISTING_BYTES
 from volgraph.graph.runtime.concurrency import CONCURRENCY, Window, open_window, run_concurrently
+from volgraph.graph.runtime.tasks import checkpoint
 
 from ..read.inspection import copies_of, look
 from ..replica_set import ReplicaSet
@@ -128,6 +129,7 @@ class HealQueue:
 
     async def _classify(self, unknown: dict[Gfid, None]) -> None:
         """Move the next objects from `unknown` to their groups."""
+        await checkpoint()
         asked = list(islice(unknown, ASKED_AT_ONCE))
         made, unfilled = self._run.made, self._run.unfilled
         small = {gfid for gfid in asked if gfid in made and gfid not in unfilled}

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY, PATH_KEY
 
 from ..changelog import Kind
@@ -23,6 +24,9 @@ from . import entry as judge
 from .entry import Directory, DirEntry, JournalIndex, Judging, Objects, Query
 
 T = TypeVar("T")
+
+QUERIES_PER_YIELD = 64
+"""The rules for one directory entry may examine the whole tree below it."""
 
 
 def directory_state(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], members: Collection[int]) -> Directory:
@@ -83,6 +87,8 @@ class Prober:
                         raise OverBudget
                     self.budget -= 1
                     self._answers[query] = await self.answer(query)
+                    if len(self._answers) % QUERIES_PER_YIELD == 0:
+                        await checkpoint()
                 answer = self._answers[query]
         except StopIteration as stop:
             result: T = stop.value
