@@ -93,13 +93,13 @@ def test_the_adoption_of_two_different_files_of_one_name_tells_the_conflict(run:
 
 
 @pytest.mark.parametrize(
-    "command", ["drain home.vol twice", "balance --fewer-copies home.vol", "lost --discard", "adopt"]
+    "command", ["drain home.vol twice", "balance --fewer-copies home.vol", "lost --discard home.vol", "adopt home.vol"]
 )
 def test_nothing_is_decided_by_a_mirror_whose_newer_disk_may_be_away(run: Run, command: str) -> None:
     only_the_older_copy_is_here()
     write_spec("*.jpg:black")
 
-    status, told = run(*command.split(), *(["home.vol"] if command.startswith("heal") else []))
+    status, told = run(*command.split())
     assert status == 1
     assert "twice is running without blue, which may have newer files" in told
 
