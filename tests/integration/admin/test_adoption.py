@@ -264,3 +264,30 @@ async def test_check_beside_a_client_finds_nothing(how):
             while running:
                 found += await vol.admin.check(**how)
         assert (found, (await vol.health()).verdict) == ([], "healthy")
+
+
+@pytest.mark.anyio
+@pytest.mark.virtual_time
+async def test_clients_and_checks_work_while_the_backlog_is_replayed():
+    top = Unify("pool", [Memory("a"), Memory("b")], namespace=Memory("n"), scheduler="rr")
+    async with volgraph.open(top) as vol:
+        for number in range(40):
+            await vol.write_text(f"/{number}", str(number))
+        top.children[1].crash()
+        await vol.mkdir("/d")
+        for number in range(40):
+            await vol.rename(f"/{number}", f"/d/{number}")
+        top.children[1].restart()
+
+        async def use(number):
+            assert await vol.read_text(f"/d/{number}") == str(number)
+            await vol.write_text(f"/{number}", "new")
+            await vol.write_text(f"/d/new{number}", "new")
+            await (vol.unlink(f"/d/{number}") if number % 3 else vol.rename(f"/d/{number}", f"/kept{number}"))
+
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(vol.admin.check)
+            for number in range(40):
+                tasks.start_soon(use, number)
+        assert await vol.admin.check() == []
+        assert [await vol.read_text(f"/kept{number}") for number in range(0, 40, 3)] == [*map(str, range(0, 40, 3))]

@@ -263,13 +263,20 @@ async def backlog_directory(members: Members) -> Gfid:
 async def read_backlog(members: Members, directory: Gfid, gfid: Gfid | None = None) -> dict[bytes, BacklogEntry]:
     """Return the backlog entries by file name: all of them, or only those for `gfid`."""
     found: dict[bytes, BacklogEntry] = {}
-    for entry in await entries_of(members.namespace, members.own_call(), directory):
+    try:
+        entries = await entries_of(members.namespace, members.own_call(), directory)
+    except OSError as error:
+        if error.errno not in ABSENT:
+            raise
+        return found  # a concurrent replay has finished
+    for entry in entries:
         if gfid is not None and not entry.name.startswith(gfid.hex().encode()):
             continue
         await checkpoint()
-        with suppress(FileNotFoundError):
-            call = members.own_call({members.keys.backlog_entry: 0})
-            reply = await members.namespace.lookup(call, Loc(parent=directory, name=entry.name))
+        call, loc = members.own_call({members.keys.backlog_entry: 0}), Loc(parent=directory, name=entry.name)
+        (outcome,) = await fan_out((members.namespace,), Translator.lookup, call, loc)
+        if outcome.errno not in ABSENT:
+            reply = outcome.reply
             missed_op = BacklogEntry.decode(bytes((reply.xdata or {}).get(members.keys.backlog_entry) or b""))
             if missed_op is not None:
                 found[entry.name] = attrs.evolve(missed_op, written_ns=reply.iatt.mtime_ns)
