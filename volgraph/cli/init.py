@@ -35,7 +35,7 @@ from volgraph.graph.runtime.mounts import mount_point_of, types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Remedy, SpecWords, refusal, remedies_of, with_remedies
 from volgraph.graph.status.text import hints, human, lines
-from volgraph.translators.common.merge_access import restrict_directories, restricted_mode
+from volgraph.translators.common.merge_access import ACL_KEYS, restrict_directories, restricted_mode
 from volgraph.translators.common.mountpoints import may_create, missing_by_fstab
 from volgraph.volspec import parse
 from volgraph.volspec.errors import printable
@@ -476,6 +476,8 @@ def _create(specs: Specs, directories: Sequence[str]) -> None:
                 os.mkdir(directory, 0o700 if is_namespace or model else 0o777)
                 undo.callback(os.rmdir, directory)
                 if model and not is_namespace:
+                    if specs.namespace.directory in directories:  # a pool grants only what all its disks grant
+                        _copy_owner_and_acls(model, directory)
                     os.chmod(directory, stat.S_IMODE(os.stat(model).st_mode) | 0o700)
         for file in files:
             fd = os.open(file.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if file.has_password else 0o666)
@@ -487,6 +489,20 @@ def _create(specs: Specs, directories: Sequence[str]) -> None:
         undo.pop_all()
     for file in files:
         print(printable(f"wrote {file.path}"), flush=True)
+
+
+def _copy_owner_and_acls(source: str, target: str) -> None:
+    """Copy as much as this user may, and as the two file systems support."""
+    st = os.stat(source)
+    with suppress(PermissionError):
+        os.chown(target, -1, st.st_gid)
+        os.chown(target, st.st_uid, -1)
+    for key in ACL_KEYS:
+        try:
+            os.setxattr(target, key, os.getxattr(source, key))
+        except OSError as error:
+            if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
+                raise
 
 
 def _server_steps(args: argparse.Namespace, specs: Specs) -> Iterator[str]:

@@ -125,6 +125,16 @@ def test_init_gives_a_pool_of_empty_disks_their_mode(mode):
     assert access("p.namespace").mode == mode
 
 
+@needs_root
+@pytest.mark.parametrize("file", [None, "f"])
+def test_member_that_init_creates_does_not_narrow_the_root(file):
+    directory("a", 0o700, file, owner=5)
+    os.setxattr("a", ACCESS, SHARED)
+    before = access("a")
+    assert command("init", "--pool", "p.vol", "a", "b").returncode == 0
+    assert access("p.namespace") == access("b") == before
+
+
 def test_first_open_of_empty_private_disks_makes_the_root_private():
     directory("a", 0o700)
     with volgraph.open_sync(pool()) as vol:
