@@ -765,6 +765,29 @@ def test_a_server_that_was_offline_is_healed_in_a_mixed_mirror(release, old, tmp
     assert ("first release" in (tmp_path / "b.log").read_text()) == (client.version == FIRST)
 
 
+@pytest.mark.parametrize(("version", "old"), [(THIRD, "leaves"), (THIRD, "inner"), (THIRD, "client")])
+def test_files_are_created_through_a_mixed_tree(release, old, tmp_path):
+    leaves, inner, client = (release if name == old else CURRENT for name in ("leaves", "inner", "client"))
+    files = {f"f{number}": f"contents {number}" for number in range(40)}
+    (tmp_path / "tree").mkdir()
+    for name, contents in files.items():
+        (tmp_path / "tree" / name).write_text(contents)
+    with (
+        our_server(tmp_path, "a", checkout=leaves.directory) as a,
+        our_server(tmp_path, "b", checkout=leaves.directory) as b,
+    ):
+        listening = {"bind-address": "127.0.0.1", "listen-port": 0, "auth.addr.mirror.allow": "127.0.0.1"}
+        text = served_mirror(tmp_path, a, b).read_text() + volume("server", "protocol/server", listening, "mirror")
+        with our_server(tmp_path, checkout=inner.directory, text=text) as served:
+            address = {"remote-host": "127.0.0.1", "remote-port": served.port, "remote-subvolume": "mirror"}
+            spec = tmp_path / "client.vol"
+            spec.write_text(volume("far", "protocol/client", address))
+            client.command("cp", "-r", tmp_path / "tree", f"{spec}:/")
+
+    for leaf in (a, b):
+        assert {path.name: path.read_text() for path in (leaf.directory / "tree").iterdir()} == files
+
+
 @pytest.mark.parametrize(("version", "old"), [(SECOND, "server"), (THIRD, "server"), (THIRD, "client")])
 def test_heal_through_a_client_covers_a_served_pool_or_reports_the_omission(release, old, tmp_path):
     server, client = (release, CURRENT) if old == "server" else (CURRENT, release)
