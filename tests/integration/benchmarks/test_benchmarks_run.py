@@ -5,6 +5,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.inodes import as_row, by_name, touched
+from benchmarks.jobs import jobs
+from benchmarks.measure import FULL
 from tests.support.benchmarks import quick_run
 
 
@@ -217,6 +219,11 @@ def test_jobs_table_has_every_job_with_its_bound(tmp_path):
         "heal a nested local mirror, calls per file": "<= 7500",
         "heal a flat local mirror, calls per file": "",
     }
+
+
+@pytest.mark.soak
+def test_jobs_meet_their_bounds_at_full_size():
+    assert [row for row in jobs(FULL).rows if row.met is False] == []
 
 
 def test_served_heal_is_measured_without_its_peers(tmp_path):
