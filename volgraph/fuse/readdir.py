@@ -3,12 +3,17 @@
 The kernel's offsets are positions in a `Listing`, which records the entries that one pass has returned. The volume's
 own offsets would not do: an NFS server opens the directory again for each page, and by then a removal, a heal or a
 failover may have renumbered them.
+
+An offset also has a checksum of the names up to its position. It tells apart the passes of readers that saw different
+states of the directory. Passes that agree up to an offset are interchangeable there, also after a remount.
 """
 
 from __future__ import annotations
 
 import math
 import os
+from array import array
+from binascii import crc_hqx
 from collections import OrderedDict
 from collections.abc import Sequence
 
@@ -24,7 +29,11 @@ from .session import Caller, Node, OpenFile, Session
 
 DOTS = (b".", b"..")
 REMEMBERED_MAX = 100_000
-"""The number of entries in the listings that outlive their descriptors. The latest listing is kept at any size."""
+"""The number of entries in the listings that outlive their descriptors. The latest two are kept at any size."""
+LISTING_OVERHEAD = 6
+"""The memory that an empty listing takes, in entries."""
+CHECKSUM_BITS = 16
+"""The low bits of an offset. More would overflow a 32-bit `telldir` in directories of ordinary size."""
 LABEL = "security.selinux"
 LS_KEYS = {ACCESS: 0, LABEL: 0}
 """The xattrs that `ls -l` queries for each entry."""
@@ -36,33 +45,59 @@ UNKNOWN = 0xFFFFFFFF
 class Listing:
     """One pass over a directory. An entry keeps its position for as long as the pass is remembered."""
 
-    dirents: list[bytes]
-    """The encoded entries, starting with the dots. An entry that was found to be removed is empty."""
+    directory: Gfid
     reader: int | None
     """The handle that is reading the pass from the volume, page by page. None once the pass has been completed."""
     resume_at: int = 0
     """The volume's offset of the last entry, on the fd of `reader`."""
-    valid_until: float = -math.inf
-    """The time until which another descriptor may resume the pass without listing the directory again."""
+    dirents: list[bytes] = field(factory=list)
+    """The encoded entries, starting with the dots. An entry that was found to be removed is empty."""
+    offsets: array[int] = field(factory=lambda: array("Q", [0]))
+    """The kernel's offset of each position, including the one after the last entry."""
+
+    def next_offset(self, name: bytes) -> int:
+        """Return the offset after `name`, if that is appended next."""
+        return len(self.offsets) << CHECKSUM_BITS | crc_hqx(name + b"/", self.offsets[-1] % (1 << CHECKSUM_BITS))
+
+    def append(self, dirent: bytes, offset: int) -> None:
+        self.dirents.append(dirent)
+        self.offsets.append(offset)
+
+    def has(self, offset: int) -> bool:
+        position = offset >> CHECKSUM_BITS
+        return position < len(self.offsets) and self.offsets[position] == offset
 
 
 @define(eq=False)
 class RecentListings:
-    """The latest pass over each of the directories that were listed last."""
+    """The passes that were read last."""
 
-    _listings: OrderedDict[Gfid, tuple[Listing, int]] = field(factory=OrderedDict)
-    """Each with its length when it was stored."""
-    _entries: int = 0
+    _sizes: OrderedDict[Listing, int] = field(factory=OrderedDict)
+    """The size of each when it was stored."""
+    _total: int = 0
+    _valid_until: dict[Gfid, dict[Listing, float]] = field(factory=dict)
+    """By directory, the time until which a completed pass may be resumed without listing the directory again."""
 
-    def get(self, directory: Gfid) -> Listing | None:
-        return self._listings.get(directory, (None, 0))[0]
+    def find(self, directory: Gfid, offset: int) -> Listing | None:
+        return next((each for each in reversed(self._sizes) if each.directory == directory and each.has(offset)), None)
 
-    def store(self, directory: Gfid, listing: Listing) -> None:
-        self._entries += len(listing.dirents) - self._listings.pop(directory, (None, 0))[1]
-        self._listings[directory] = listing, len(listing.dirents)
-        while self._entries > REMEMBERED_MAX and len(self._listings) > 1:
-            _, (_, length) = self._listings.popitem(last=False)
-            self._entries -= length
+    def store(self, listing: Listing) -> None:
+        size = LISTING_OVERHEAD + len(listing.dirents)
+        self._total += size - self._sizes.pop(listing, 0)
+        self._sizes[listing] = size
+        while self._total > REMEMBERED_MAX and len(self._sizes) > 2:
+            oldest, size = self._sizes.popitem(last=False)
+            self._total -= size
+            self.expire(oldest.directory)
+
+    def is_valid(self, listing: Listing, now: float) -> bool:
+        return now < self._valid_until.get(listing.directory, {}).get(listing, -math.inf)
+
+    def validate(self, listing: Listing, until: float) -> None:
+        self._valid_until.setdefault(listing.directory, {})[listing] = until
+
+    def expire(self, directory: Gfid) -> None:
+        self._valid_until.pop(directory, None)
 
 
 @define(eq=False)
@@ -87,10 +122,10 @@ class Directories:
 
     async def _page(self, caller: Caller, node: Node, body: bytes, *, plus: bool) -> bytes:
         """Return the recorded entries from the requested position on, followed by new ones from the volume."""
-        number, position, size, *_ = abi.IO.unpack_from(body)
+        number, offset, size, *_ = abi.IO.unpack_from(body)
         file, top = self.session.nodes.file(number), self.session.top
-        listing = self._open[number] = await self._listing_at(caller, file, position)
-        page = Page(size, position, abi.NO_ENTRY if plus else b"")
+        listing = self._open[number] = await self._listing_at(caller, file, offset)
+        page = Page(size, offset >> CHECKSUM_BITS, abi.NO_ENTRY if plus else b"")
         if page.add_recorded(listing) and listing.reader == number:
             fop, call = (top.readdirp, caller.full.with_xdata(dict(LS_KEYS))) if plus else (top.readdir, caller.brief)
             reply = await fop(call, file.fd, page.free_bytes, listing.resume_at)
@@ -98,29 +133,31 @@ class Directories:
                 self._extend(listing, page, node, reply.entries, plus=plus)
             else:  # another request has extended or completed the pass meanwhile
                 page.add_recorded(listing)
-        self._recent.store(node.gfid, listing)
+        self._recent.store(listing)
         return b"".join(page.parts)
 
-    async def _listing_at(self, caller: Caller, file: OpenFile, position: int) -> Listing:
-        """Return the pass that a position refers to: a new one, the descriptor's own, or the directory's latest."""
-        if position == 0:
+    async def _listing_at(self, caller: Caller, file: OpenFile, offset: int) -> Listing:
+        """Return the pass that an offset refers to: the descriptor's own, a recent one, or else a new one."""
+        if offset == 0:
+            self._recent.expire(file.node.gfid)  # this reader may resume an older pass, and must see the latest entries
             return _new_listing(file)
         listing = self._open.get(file.number)
-        if listing is not None and position <= len(listing.dirents):
+        if listing is not None and listing.has(offset):
             return listing
-        listing = listing or self._recent.get(file.node.gfid) or _new_listing(file)
-        if self.session.now() >= listing.valid_until:
+        listing = self._recent.find(file.node.gfid, offset) or _new_listing(file)
+        if not self._recent.is_valid(listing, self.session.now()):
             self._complete(listing, file.node, await entries_of(self.session.top, caller.brief, file.node.gfid))
         return listing
 
     def _extend(self, listing: Listing, page: Page, node: Node, entries: Sequence[Entry], *, plus: bool) -> None:
         """Append to the pass and to the page as many of the volume's next entries as fit."""
         for entry in entries:
-            dirent = self._dirent(node, entry, page.position)
+            offset = listing.next_offset(entry.name)
+            dirent = self._dirent(node, entry, offset)
             if not page.fits(dirent):
                 return
             page.add(self._attributes(node, entry) + dirent if plus else dirent)
-            listing.dirents.append(dirent)
+            listing.append(dirent, offset)
             listing.resume_at = entry.offset
 
     def _complete(self, listing: Listing, node: Node, entries: Sequence[Entry]) -> None:
@@ -128,10 +165,12 @@ class Directories:
         unlisted, dirents = {entry.name: entry for entry in entries}, listing.dirents
         for position in range(len(DOTS), len(dirents)):
             entry = unlisted.pop(abi.dirent_name(dirents[position]), None)
-            dirents[position] = b"" if entry is None else self._dirent(node, entry, position)
+            dirents[position] = b"" if entry is None else self._dirent(node, entry, listing.offsets[position + 1])
         for entry in unlisted.values():
-            dirents.append(self._dirent(node, entry, len(dirents)))
-        listing.reader, listing.valid_until = None, self.session.cached_until
+            offset = listing.next_offset(entry.name)
+            listing.append(self._dirent(node, entry, offset), offset)
+        listing.reader = None
+        self._recent.validate(listing, self.session.cached_until)
 
     def _attributes(self, parent: Node, entry: Entry) -> bytes:
         iatt = entry.iatt
@@ -152,9 +191,9 @@ class Directories:
         node = self.session.nodes.known(iatt.gfid)
         return iatt.is_dir or (node is not None and node.differs_in_time(iatt))
 
-    def _dirent(self, parent: Node, entry: Entry, position: int) -> bytes:
+    def _dirent(self, parent: Node, entry: Entry, offset: int) -> bytes:
         gfid = entry.gfid or self.session.nodes.loc(parent, entry.name).gfid
-        return abi.dirent(gfid.ino or UNKNOWN, position + 1, entry.kind, entry.name)
+        return abi.dirent(gfid.ino or UNKNOWN, offset, entry.kind, entry.name)
 
     async def releasedir(self, caller: Caller, node: Node, body: bytes) -> bytes:
         file = self.session.nodes.file(abi.RELEASE.unpack_from(body)[0])
@@ -172,7 +211,11 @@ class Directories:
 def _new_listing(file: OpenFile) -> Listing:
     node = file.node
     parent = node.places[-1][0] if node.places else node.number
-    return Listing([abi.dirent(node.number, 1, DIRECTORY, b"."), abi.dirent(parent, 2, DIRECTORY, b"..")], file.number)
+    listing = Listing(node.gfid, file.number)
+    for name, inode in zip(DOTS, (node.number, parent), strict=True):
+        offset = listing.next_offset(name)
+        listing.append(abi.dirent(inode, offset, DIRECTORY, name), offset)
+    return listing
 
 
 @define(eq=False)

@@ -113,11 +113,35 @@ async def test_offsets_survive_a_heal_that_reorders_the_entries(tmp_path):
         assert await remainder(mount, 0) != whole
 
 
-def test_oldest_listings_are_forgotten_but_never_the_latest(monkeypatch):
-    monkeypatch.setattr(readdir, "REMEMBERED_MAX", 10)
-    recent, gfids = readdir.RecentListings(), [Gfid(bytes([number]) * 16) for number in range(3)]
-    for gfid in (*gfids, gfids[2]):
-        recent.store(gfid, readdir.Listing([b""] * 4, None))
-    assert [recent.get(gfid) is not None for gfid in gfids] == [False, True, True]
-    recent.store(gfids[0], readdir.Listing([b""] * 11, None))
-    assert [recent.get(gfid) is not None for gfid in gfids] == [True, False, False]
+async def test_reader_that_removes_its_pages_skips_nothing_beside_another_reader():
+    async with fake_kernel(Memory("brick")) as mount:
+        volume, offset = await filled(mount), 0
+        while entries := await page(mount, await opendir(mount), offset):
+            offset = entries[-1][1]
+            for name in names_of(entries):
+                await volume.unlink(f"/{name}")
+            assert names_of(await remainder(mount, 0)) == sorted(await volume.listdir("/"))
+        assert await volume.listdir("/") == []
+
+
+async def test_later_reader_sees_a_new_entry_although_an_earlier_one_continues():
+    async with fake_kernel(Memory("brick")) as mount:
+        volume = await filled(mount)
+        earlier = await remainder(mount, 0)
+        await volume.write_bytes("/z", b"")
+        handle = await opendir(mount)
+        first = await page(mount, handle, 0)
+        await remainder(mount, earlier[6][1])
+        assert names_of(first + await remainder(mount, first[-1][1])) == [*NAMES, "z"]
+
+
+def test_oldest_listings_are_forgotten_but_never_the_latest_two(monkeypatch):
+    monkeypatch.setattr(readdir, "REMEMBERED_MAX", 3 * (readdir.LISTING_OVERHEAD + 4))
+    recent = readdir.RecentListings()
+    listings = [readdir.Listing(Gfid(bytes([number]) * 16), None, dirents=[b""] * 4) for number in range(4)]
+    for listing in (*listings, listings[3]):
+        recent.store(listing)
+    assert [recent.find(each.directory, 0) for each in listings] == [None, *listings[1:]]
+    listings[0].dirents *= 100
+    recent.store(listings[0])
+    assert [recent.find(each.directory, 0) for each in listings] == [listings[0], None, None, listings[3]]
