@@ -253,6 +253,9 @@ async def lost(args: argparse.Namespace) -> int:
     where = path_or_root(args.spec)
     words = SpecWords(where.spec, spec_options_of(args))
     async with opened(args, where.spec) as volume:
+        if where.path != "/":
+            async with suggesting_similar_path(volume, where):
+                await volume.lstat(where)
         try:
             with _scan_shown(volume.graph, f"{where}: checking"):
                 found = await volume.admin.check(
@@ -363,6 +366,8 @@ async def _run_job(args: argparse.Namespace, job: HealJob) -> int:
     if missing and is_tiered(tree):  # an offline child may hide a subtree that needs a heal
         all_seen = False
     status = 0 if report.clean and all_seen and not out and not advised and not is_left(found) else 1
+    if job.verify and not any(node.is_mirror or node.server for node in nodes_of(tree)):
+        report_problem("warning: the volume has no mirror, so file contents were not checked for bit rot")
     if args.format == "json":
         result = {**report_as_json(report, out, advised, missing, words), "found": found_as_json(found, words)}
         print(json.dumps(result, indent=2))
