@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import errno
 import logging
+import os
+import stat
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from itertools import chain
@@ -20,7 +22,22 @@ from typing import Any, NoReturn, TypeAlias
 import anyio
 import attrs
 
-from volgraph.graph import ChildDown, Event, Fd, Graph, ParentDown, ParentUp, ReplyFuture, State, Translator, fail
+from volgraph.graph import (
+    ROOT_GFID,
+    Call,
+    ChildDown,
+    Event,
+    Fd,
+    Graph,
+    Iatt,
+    Loc,
+    ParentDown,
+    ParentUp,
+    ReplyFuture,
+    State,
+    Translator,
+    fail,
+)
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Handover, LocalDisk, find_all, mirrors_in
 from volgraph.graph.graph import Origin, Warn
@@ -28,12 +45,13 @@ from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import not_up
 from volgraph.graph.status.probe import query
 from volgraph.graph.translator import implementation_of, is_server
+from volgraph.graph.walk import visit_tree
 from volgraph.translators.base.exchange import Frontend, Gate
 from volgraph.volspec import Spec, SpecError
 
 from .sharing.acquire import refuse_overlaps
 from .sharing.control_socket import prepare_sharing
-from .spec_checks import kept_names, secrets_of, spec_warnings, volume_change
+from .spec_checks import dropped_parts, kept_names, secrets_of, spec_warnings, volume_change
 from .text import spec_words
 
 log = logging.getLogger("volgraph")
@@ -48,16 +66,18 @@ SECRET_SECONDS = 10.0
 """How long a reload waits for the file of a secret. Calls continue in the meantime."""
 RETRY_SECONDS = 5.0
 """The interval between attempts to start the old spec, if a rollback has failed."""
+SAMPLE_FILES = 16
+"""How many files of a dropped brick the new spec must still reach. Some may be mere pointers to other bricks."""
+SAMPLE_SECONDS = 10.0
+"""How long a reload spends on finding such files, and on opening them."""
 
 Stale: TypeAlias = Mapping[str, Mapping[str, Sequence[str]]]
 """`Handover.stale_replicas` of each mirror, by name."""
 
 RESTART = Remedy("restart the process to apply this change")
 TRY_AGAIN = Remedy("reload again when it has finished")
-SAME_VOLUME = (
-    Remedy("check the subvolumes and directories in the spec; its last volume is the top"),
-    Remedy("--anyway applies it, but files may then be missing, unreadable or unreplicated"),
-)
+CHECK_SPEC = Remedy("check the subvolumes and directories in the spec; its last volume is the top")
+ANYWAY = Remedy("--anyway applies it, but files may then be missing, unreadable or unreplicated")
 
 
 @attrs.define(eq=False)
@@ -250,11 +270,12 @@ class ReloadableGraph(Graph):
         for warning in await spec_warnings(new):
             warn(warning)
         if not anyway and (change := volume_change(old.top, new.top)):
-            raise refusal(errno.EINVAL, f"the new spec describes another volume: it {change}", *SAME_VOLUME)
+            raise refusal(errno.EINVAL, f"the new spec describes another volume: it {change}", CHECK_SPEC, ANYWAY)
         await self._refuse_stale_remainder(kept_names(old.top, new.top))
+        samples = [] if anyway or keeps_nodes or self._is_offline else await self._samples(new)
         async with self._switching():
             if not keeps_nodes:
-                await self._replace_nodes(new, old, warn)
+                await self._replace_nodes(new, old, samples, warn)
             if isinstance(self._server, Frontend):
                 await self._server.adopt_options(donor)
             self.origin = attrs.evolve(self.origin, spec=spec)
@@ -337,6 +358,16 @@ class ReloadableGraph(Graph):
                 heal = Remedy("restore the old spec, bring the other replicas online; then", ("volgraph", "heal", SPEC))
                 raise refusal(errno.EBUSY, fact, heal)
 
+    async def _samples(self, new: Graph) -> list[_Sample]:
+        """Return some files of each working part that the new spec drops from a volume that it keeps."""
+        samples, nodes = list[_Sample](), {node.name: node for node in new.nodes}
+        for volume in self._generation.volumes:
+            successor = new.top if self._server is None else nodes.get(volume.name)
+            if successor is not None:
+                for part in dropped_parts(volume, successor):
+                    samples += [_Sample(path, part.name, volume, successor) for path in await _some_files(part)]
+        return samples
+
     async def _wait_for_commands(self) -> None:
         with anyio.move_on_after(COMMANDS_SECONDS):
             while self._commands:
@@ -346,9 +377,10 @@ class ReloadableGraph(Graph):
         if self._closing:
             raise fail(errno.ENOTCONN, "the graph was closed")
 
-    async def _replace_nodes(self, new: Graph, old: Graph, warn: Warn) -> None:
+    async def _replace_nodes(self, new: Graph, old: Graph, samples: Sequence[_Sample], warn: Warn) -> None:
         """Switch to the nodes of `new`. After an error, the present nodes still run, or those of `old`."""
         linked = await self._quiesce()
+        samples = await _reachable(samples, lambda each: each.old_volume)
         may_be_down = {node.name for node in self._generation.volumes if node.state is not State.UP}
         if not self._is_offline:
             self._stale = {node.name: each.stale_replicas() for node, each in find_all(self.nodes, Handover).items()}
@@ -360,6 +392,7 @@ class ReloadableGraph(Graph):
             try:
                 await self._start_generation(new)
                 self._refuse_down(may_be_down)
+                await _refuse_missing(samples)
                 targets = self._targets()
                 lost = {gate: await gate.open_files(node) for gate, node in targets.items()}
                 _refuse_lost_files(linked, lost)
@@ -490,6 +523,57 @@ def _differs_only_in_top(old: Spec, new: Spec, top: str) -> bool:
     """Return whether two specs differ at most in the options of the volume `top`."""
     same_top = attrs.evolve(new.volumes[top], options=old.volumes[top].options)
     return old.folder == new.folder and old.volumes == {**new.volumes, top: same_top}
+
+
+@attrs.frozen(eq=False)
+class _Sample:
+    """A file on a part that the new spec drops. If that part was drained or moved, the new volume has the file too."""
+
+    path: bytes
+    part: str
+    old_volume: Translator
+    new_volume: Translator
+
+
+async def _some_files(part: Translator) -> set[bytes]:
+    paths = set[bytes]()
+
+    def visit(path: bytes, iatt: Iatt) -> bool:
+        if stat.S_ISREG(iatt.mode):
+            paths.add(path)
+        return len(paths) < SAMPLE_FILES
+
+    with anyio.move_on_after(SAMPLE_SECONDS):
+        await visit_tree(part, visit)
+    return paths
+
+
+async def _reachable(samples: Sequence[_Sample], volume_of: Callable[[_Sample], Translator]) -> list[_Sample]:
+    """Return the samples that can be read. A lookup would not do, because a pool also finds a file without data."""
+    found = []
+    with anyio.move_on_after(SAMPLE_SECONDS):
+        for sample in samples:
+            volume, gfid = volume_of(sample), ROOT_GFID
+            with suppress(OSError):
+                for name in sample.path.split(b"/")[1:]:
+                    gfid = (await volume.lookup(Call(), Loc(parent=gfid, name=name))).iatt.gfid
+                fd = Fd(gfid)
+                await volume.open(Call(), Loc(gfid), os.O_RDONLY, fd)
+                try:
+                    await volume.readv(Call(), fd, 1, 0)  # an open may be deferred
+                finally:
+                    volume.release(fd)
+                found.append(sample)
+    return found
+
+
+async def _refuse_missing(samples: Sequence[_Sample]) -> None:
+    reachable = await _reachable(samples, lambda each: each.new_volume)
+    for sample in samples:
+        if sample not in reachable:
+            fact = f"the new spec does not reach the files of '{sample.part}', such as {os.fsdecode(sample.path)}"
+            drain = Remedy("to remove or replace a working disk of a pool, drain it first, with the old spec")
+            raise refusal(errno.EINVAL, fact, CHECK_SPEC, drain, ANYWAY)
 
 
 def _refuse_lost_files(linked: set[Fd], lost: Mapping[Gate, Mapping[Fd, int]]) -> None:

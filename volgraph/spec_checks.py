@@ -95,6 +95,19 @@ def kept_names(old: Translator, new: Translator) -> set[str]:
     return {node.name for node in children_first(old) if node.name in names or _locations_below(node) & locations}
 
 
+def dropped_parts(old: Translator, new: Translator) -> Iterator[Translator]:
+    """Yield the largest parts of `old` of which `new` has no brick, except the replicas of a mirror that stays.
+
+    The specs cannot show whether such a part was drained or moved, or is dropped by mistake.
+    """
+    kept, todo = _locations_below(new), [(old, False)]
+    for node, is_replica in todo:
+        if _locations_below(node) & kept:
+            todo += [(child, _is_mirror(node)) for child in node.below if not node.has_other_users]
+        elif not is_replica:
+            yield node
+
+
 def _changes(old: Translator, new: Translator) -> Iterator[str]:
     before, keeps_a_brick = list(_routes(old)), False
     for route in _routes(new):
@@ -169,6 +182,10 @@ def _is_cluster(node: Translator) -> bool:
     return len(node.below) > 1 or node.children_allowed[1] != 1
 
 
+def _is_mirror(node: Translator) -> bool:
+    return Assumption.NO_MIRROR in placement_of(node).breaks or bool(mirrors_in([node]))
+
+
 def _is_transform(node: Translator) -> bool:
     placement = placement_of(node)
     is_implied = not placement.breaks.isdisjoint((Assumption.PLAINTEXT, Assumption.WHOLE_FILES))
@@ -183,5 +200,4 @@ def _class_name(node: Translator) -> str:
 def _title(layer: Translator) -> str:
     if not _is_cluster(layer):
         return f"the content transform '{layer.name}'"
-    is_mirror = Assumption.NO_MIRROR in placement_of(layer).breaks or mirrors_in([layer])
-    return f"the {'mirror' if is_mirror else 'pool'} '{layer.name}'"
+    return f"the {'mirror' if _is_mirror(layer) else 'pool'} '{layer.name}'"

@@ -41,8 +41,8 @@ def register(commands: Any) -> None:
     parser.add_argument(
         "--anyway",
         action="store_true",
-        help="accept a spec that drops or bypasses a mirror or a pool, or adds or drops a content transform such as"
-        " a cipher; files may become unreadable or lose their replicas",
+        help="accept a spec that drops or bypasses a mirror or a pool, drops a disk that has files, or adds or drops a"
+        " content transform such as a cipher; files may become unreadable or lose their replicas",
     )
     parser.set_defaults(run=lambda args: run(reload, args))
 

@@ -564,7 +564,7 @@ async def test_a_mirror_notices_that_a_server_has_switched_to_another_disk(spec,
             saved(f"{near}{far}volume m\n type cluster/afr\n subvolumes a far\nend-volume\n")
         ) as vol:
             await vol.write_bytes("/file", b"data")
-            await server.reconfigure(brick.replace("directory b", "directory blank"))
+            await server.reconfigure(brick.replace("directory b", "directory blank"), anyway=True)
             await until(lambda: vol.status().children[1].is_quarantined)
             assert await vol.read_bytes("/file") == b"data"
 
