@@ -29,9 +29,12 @@ These are volgraph's own, without the prefix `volgraph.`. A GlusterFS brick know
     status                 getxattr of the root       JSON            status            server
     stood                  unlink, rmdir, rename      pre-images      afr               brick
     suspect                lookup of the root         0 or 1          clusters, status  brick
+    unadopted              readdirp                   packed stat     afr, init         posix
     way                    lookup                     path hint       client            server
     withdraw               an unlock                  any             afr, client       brick
 """
+
+from struct import Struct
 
 # --- fast paths (see `graph.features`) --------------------------------------------------------------------------------
 
@@ -153,6 +156,11 @@ The brick sets it when it first finds the directory at its new location.
 """
 MOVED_BY_FSCK = -1
 """The value of `MOVED_OUT_OF_BAND_KEY` if fsck moved the directory to `lost+found`. Any other location is preferred."""
+
+UNADOPTED_KEY = "volgraph.unadopted"
+"""In the xdata of a `readdirp`: describe each entry that has no gfid, and so no iatt, under this key in its xdata."""
+UNADOPTED = Struct(">QQqI")
+"""The link count, the size, and the mtime in seconds and nanoseconds."""
 
 NAMELESS_KEY = "volgraph.nameless"
 """In the xdata of a `link` by root: the file may have lost its last name out of band, but still has its handle.

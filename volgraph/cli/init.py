@@ -19,7 +19,7 @@ import os
 import stat
 import subprocess
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from itertools import chain
@@ -28,14 +28,14 @@ from typing import Any, NamedTuple
 import anyio
 import attrs
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, NewAttributes, Translator, children_first
+from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, Graph, Iatt, NewAttributes, Translator, children_first
 from volgraph.graph.admin import STATE_DIRECTORY, Checkable, LocalDisk, Membership, find_all, members_of, mirrors_in
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.runtime.mounts import mount_point_of, types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Remedy, SpecWords, refusal, remedies_of, with_remedies
 from volgraph.graph.status.text import hints, human, lines
-from volgraph.translators.common.merge_access import ACL_KEYS, restrict_directories, restricted_mode
+from volgraph.translators.common.merge import ACL_KEYS, Access, prepare_merge, require_mergeable, restricted_mode
 from volgraph.translators.common.mountpoints import may_create, missing_by_fstab
 from volgraph.volspec import parse
 from volgraph.volspec.errors import printable
@@ -209,6 +209,7 @@ def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member], Import | None]
     graph = _link(specs.main)
     _check_bricks(graph, everything)
     _check_mount_point(args.mount, graph)
+    _check_permissions([*filter(_has_files, replicas)])
     _check_file_systems(replicas)
     return specs, everything, imported
 
@@ -396,6 +397,35 @@ def _bytes_by_holders(
     return sizes
 
 
+def _check_permissions(filled: Sequence[str]) -> None:
+    """Raise EPERM if merging the directories would widen access. Once a spec exists, any use of it merges them."""
+    todo = [("/", filled)] * (len(filled) > 1)
+    with at_work("comparing permissions") as say:
+        while todo:
+            path, tops = todo.pop()
+            say(path)
+            found = {top: Access(Iatt(NULL_GFID, os.stat(top + path)), _acls_of(top + path)) for top in tops}
+            require_mergeable(path, found)
+            holders = defaultdict[str, list[str]](list)
+            for top in tops:
+                for entry in list(os.scandir(top + path)):
+                    is_skipped = path == "/" and os.fsencode(entry.name) in NO_FILES
+                    if entry.is_dir(follow_symlinks=False) and not is_skipped and not os.path.ismount(entry):
+                        holders[os.path.join(path, entry.name)].append(top)
+            todo += [(below, each) for below, each in holders.items() if len(each) > 1]
+
+
+def _acls_of(path: str) -> dict[str, bytes]:
+    acls = {}
+    for key in ACL_KEYS:
+        try:
+            acls[key] = os.getxattr(path, key)
+        except OSError as error:
+            if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
+                raise
+    return acls
+
+
 def _check_file_systems(replicas: Sequence[str]) -> None:
     """Raise ENOSPC if a file system cannot hold what its replicas lack. Warn of replicas that share one."""
     existing = {each: each if os.path.isdir(each) else os.path.dirname(each) for each in replicas}
@@ -497,11 +527,11 @@ def _copy_owner_and_acls(source: str, target: str) -> None:
     with suppress(PermissionError):
         os.chown(target, -1, st.st_gid)
         os.chown(target, st.st_uid, -1)
-    for key in ACL_KEYS:
+    for key, value in _acls_of(source).items():
         try:
-            os.setxattr(target, key, os.getxattr(source, key))
+            os.setxattr(target, key, value)
         except OSError as error:
-            if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
+            if error.errno != errno.EOPNOTSUPP:
                 raise
 
 
@@ -613,7 +643,7 @@ async def _prepare_replicas(
             if space.blocks and needed > space.bfree * space.frsize:
                 raise _no_space(name, needed, space.bfree * space.frsize)
         with at_work(f"{args.spec}: comparing permissions") as say:
-            await restrict_directories([nodes[name] for name in filled], Call(pid=-1), progress=say)
+            await prepare_merge([nodes[name] for name in filled], Call(pid=-1), progress=say)
         modes = {name: (await node.stat(Call(), ROOT_LOC)).iatt.mode for name, node in nodes.items()}
         for name in empty:
             mode = restricted_mode(modes[name], [modes[each] for each in filled or names])

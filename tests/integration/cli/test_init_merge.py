@@ -9,7 +9,7 @@ import pytest
 from tests.support.commands import command
 from tests.support.init import files_in, fill, succeeds
 from volgraph.translators.cluster.afr.replicas import QUICK_BYTES_MAX
-from volgraph.translators.common.merge_access import ACCESS_ACL
+from volgraph.translators.common.merge import ACCESS_ACL
 from volgraph.translators.storage import permissions as acl
 
 CURRENT, BACKUP = "one\ntwo\n", "one\ntwo\nrevoked\n"
@@ -43,6 +43,18 @@ def merge():
     return command("init", "--merge", "m.vol", "a", "b")
 
 
+def resume():
+    Path("m.vol").write_text(succeeds("init", "--dry-run", "m.vol", "a", "gone").replace("gone", "b"))
+    return command("init", "--resume", "--merge", "m.vol")
+
+
+def accept():
+    """Replace a replica of the mirror of `a` with `b`, which has never been a brick."""
+    succeeds("init", "m.vol", "a", "gone")
+    Path("m.vol").write_text(Path("m.vol").read_text().replace("directory gone", "directory b"))
+    return command("accept", "m.vol", "gone")
+
+
 def merge_tree():
     return command("init", "--merge", "--tree", "m.vol", "a", "c", "d", "b")
 
@@ -68,6 +80,35 @@ def test_newer_prefix_of_a_large_file_survives_a_lookup():
     assert command("cat", "m.vol:/f").returncode == 1
     command("heal", "m.vol")
     assert set(map(len, versions())) == {len(text), len(text) + 3}
+
+
+@pytest.mark.parametrize("how", [merge, merge_tree, accept, join])
+@pytest.mark.parametrize(("old", "new"), ["ab", "ba"])
+@pytest.mark.parametrize("text", ["one two", "other"])
+def test_newer_namesake_leaves_other_hard_links_unchanged(how, old, new, text):
+    fill(old, {"d/log": "one"})
+    os.link(f"{old}/d/log", f"{old}/d/snapshot")
+    os.utime(f"{old}/d/log", (1e9, 1e9))
+    fill(new, {"d/log": text})
+
+    how()
+    succeeds("resolve", "m.vol", "newest")
+    succeeds("scrub", "m.vol")
+    assert [files_in(member)["d/snapshot"] for member in "ab"] == ["one", "one"]
+    assert text in versions()
+
+
+@pytest.mark.parametrize("how", [merge, accept])
+@pytest.mark.parametrize("mtime", [1e9, 2e9])
+def test_equal_hard_links_merge_without_conflict(how, mtime):
+    for member, time in (("a", 1e9), ("b", mtime)):
+        fill(member, {"f": "one"})
+        os.link(f"{member}/f", f"{member}/g")
+        os.utime(f"{member}/f", (time, time))
+
+    assert how().returncode == 0
+    assert files_in("a") == files_in("b") == {"f": "one", "g": "one"}
+    assert all(os.path.samefile(f"{member}/f", f"{member}/g") for member in "ab")
 
 
 def test_older_prefix_is_completed():
@@ -131,7 +172,7 @@ def set_owner(path):
     os.chown(path, 77, 77)
 
 
-@pytest.mark.parametrize("how", [merge, join])
+@pytest.mark.parametrize("how", [merge, resume, join])
 @pytest.mark.parametrize("path", [".", "d"])
 @pytest.mark.parametrize("change", [set_acl, pytest.param(set_owner, marks=as_root)])
 def test_directories_of_different_users_are_merged_only_once_they_match(how, path, change):
@@ -143,9 +184,10 @@ def test_directories_of_different_users_are_merged_only_once_they_match(how, pat
     done = how()
     assert (done.returncode, "widen access" in done.stderr) == (1, True), done.stdout + done.stderr
     assert (files_in("a"), files_in("b")) == ({"d/a": "text"}, {"d/b": "text"})
+    assert os.path.exists("m.vol") == (how is not merge)
 
     change(f"a/{path}")
-    succeeds(*(done.args if how is join else ("init", "--resume", "--merge", "m.vol")))
+    succeeds(*done.args)
     for member in "ab":
         assert files_in(member).keys() == {"d/a", "d/b"}
         assert ACCESS_ACL in os.listxattr(f"{member}/{path}") or os.stat(f"{member}/{path}").st_uid == 77

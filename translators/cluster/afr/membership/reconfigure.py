@@ -24,7 +24,7 @@ from volgraph.graph.helpers import entries_of as list_entries
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.graph.status.diagnosis import causes, diagnose
 from volgraph.translators.common.cluster import synced
-from volgraph.translators.common.merge_access import restrict_directories
+from volgraph.translators.common.merge import prepare_merge
 from volgraph.translators.common.missed_changes import NOTHING
 from volgraph.translators.storage.changelog import AFR_PREFIX
 
@@ -281,7 +281,7 @@ async def accept(
     - A rejected child is first blamed and then marked as resyncing. Its new UUID is written to the other replicas and
       last to the child itself, so it cannot be admitted before all of this is stored.
     - A disk of another mirror is refused with ENOTEMPTY, unless `join` asks to merge its files.
-    - A disk whose own files the merge would expose is refused with EPERM (see `restrict_directories`).
+    - A disk whose own files the merge would expose is refused with EPERM (see `prepare_merge`).
     """
     members = afr.replicas.members
     child = next((member.index for member in members if member.name == name), None)
@@ -303,7 +303,7 @@ async def accept(
             return
         if (join or not await _ids(afr, child)) and await has_files(afr, child):
             source = afr.children[min(others - members.resyncing)]
-            await restrict_directories([afr.children[child]], afr.replicas.own_call(), volume=source)
+            await prepare_merge([afr.children[child]], afr.replicas.own_call(), volume=source)
         if _has_position(afr, child):
             await report_possible_loss(afr, others, on={*others, child})
         # By accepting a new disk the operator declares the previous one lost, and what only it could have healed.

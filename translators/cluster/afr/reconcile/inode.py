@@ -22,7 +22,7 @@ from itertools import product
 from volgraph.graph import Acknowledged, Answers, Gfid, Iatt, NewAttributes, Translator, fail
 from volgraph.graph.xdata import BASELINE_KEY, BYPASS_KEY, ENCODED_KEY
 from volgraph.translators.common.baseline import QUIESCENT_NS, Baseline, BaselineState
-from volgraph.translators.common.merge_access import Access
+from volgraph.translators.common.merge import Access
 from volgraph.translators.common.missed_changes import (
     CLOCKS_DIFFER_NS,
     NOTHING,

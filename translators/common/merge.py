@@ -1,7 +1,10 @@
-"""Permissions when separate directory trees become replicas of each other.
+"""Preparation of separate directory trees that are to become replicas of each other.
 
 A merged directory receives the entries of every tree. Files that only their directory kept private would be exposed by
 a more open directory of the same name, so such directories are restricted before anything is copied.
+
+A mirror gives files of the same name one gfid, and then heals one from the other in place. That would also overwrite
+the other names of a hard-linked file, so such files get separate gfids first.
 """
 
 from __future__ import annotations
@@ -11,15 +14,16 @@ import logging
 import os
 import stat
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from itertools import permutations
 
-from volgraph.graph import ROOT_GFID, Call, Gfid, Iatt, Loc, NewAttributes, Translator, Xdata
+from volgraph.graph import ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, NewAttributes, Translator, Xdata
 from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import NO_FILES, entries_of
-from volgraph.graph.replies import DIRECTORY
+from volgraph.graph.replies import DIRECTORY, FILE
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import Remedy, refusal
+from volgraph.graph.xdata import UNADOPTED, UNADOPTED_KEY
 
 log = logging.getLogger("volgraph.afr")
 
@@ -73,13 +77,26 @@ def restricted_mode(mode: int, others: Collection[int]) -> int:
     return stat.S_IMODE(mode)
 
 
-async def restrict_directories(
+def require_mergeable(path: str, found: Mapping[str, Access], volume: str = "") -> None:
+    """Raise EPERM if one of the directories at `path` is more open than another, and its mode cannot correct that."""
+    for (name, wide), (other, narrow) in permutations(found.items(), 2):
+        is_overwritten = other == volume and path == "/"  # a new replica gets the attributes of the volume's root
+        can_restrict = name != volume and (is_overwritten or wide.principals == narrow.principals)
+        if wide.is_wider_than(narrow) and not can_restrict:
+            raise refusal(
+                errno.EPERM,
+                f"merging would widen access to {path}: it has {narrow} on {other}, but {wide} on {name}",
+                Remedy(f"give {path} the same owner, mode and ACL on {other} and {name}"),
+            )
+
+
+async def prepare_merge(
     joining: Sequence[Translator],
     call: Call,
     volume: Translator | None = None,
     progress: Callable[[str], None] = lambda path: None,
 ) -> None:
-    """Reduce the modes of same-named directories to the rights that all of them grant.
+    """Reduce the modes of same-named directories to what all of them grant, and separate hard-linked namesakes.
 
     `volume` is a replica of the volume that the trees join. It has users, so it is never restricted. Raise EPERM, with
     no mode changed, if that would be necessary, or if owners or ACLs make one directory more open than another.
@@ -87,15 +104,7 @@ async def restrict_directories(
     changes = list[tuple[Translator, str, Iatt, int]]()
     async for path, found in _common_directories([*([volume] if volume else []), *joining], call):
         progress(path)
-        for (node, wide), (other, narrow) in permutations(found.items(), 2):
-            is_overwritten = other is volume and path == "/"  # a new replica gets the attributes of the volume's root
-            can_restrict = node is not volume and (is_overwritten or wide.principals == narrow.principals)
-            if wide.is_wider_than(narrow) and not can_restrict:
-                raise refusal(
-                    errno.EPERM,
-                    f"merging would widen access to {path}: it has {narrow} on {other.name}, but {wide} on {node.name}",
-                    Remedy(f"give {path} the same owner, mode and ACL on {other.name} and {node.name}"),
-                )
+        require_mergeable(path, {node.name: each for node, each in found.items()}, volume.name if volume else "")
         modes = [each.iatt.mode for each in found.values()]
         for node, access in found.items():
             mode = restricted_mode(access.iatt.mode, modes)
@@ -111,7 +120,10 @@ async def restrict_directories(
 async def _common_directories(
     nodes: Sequence[Translator], call: Call
 ) -> AsyncIterator[tuple[str, dict[Translator, Access]]]:
-    """Yield each path that is a directory on several nodes. One without a gfid gets that of its namesakes."""
+    """Yield each path that is a directory on several nodes.
+
+    A directory without a gfid gets that of its namesakes, and a file that `_must_stay_separate` gets its own.
+    """
     todo = [("/", dict.fromkeys(nodes, ROOT_GFID))]
     while todo:
         await checkpoint()
@@ -120,15 +132,34 @@ async def _common_directories(
             continue
         yield path, {node: await Access.read(node, call, gfid) for node, gfid in gfids.items()}
         places = defaultdict[bytes, dict[Translator, Loc]](dict)
+        files = defaultdict[bytes, dict[Translator, Entry]](dict)
         skipped = NO_FILES if path == "/" else (b".", b"..")
         for node, gfid in gfids.items():
-            for entry in await entries_of(node, call, gfid):
+            for entry in await entries_of(node, call.with_xdata({UNADOPTED_KEY: 1}), gfid, attributes=True):
                 if entry.kind == DIRECTORY and entry.name not in skipped:
                     places[entry.name][node] = Loc(parent=gfid, name=entry.name)
+                elif entry.kind == FILE:
+                    files[entry.name][node] = entry
+        for name, entries in files.items():
+            for node in entries if _must_stay_separate(entries.values()) else ():
+                await checkpoint()
+                await _gfids_at({node: Loc(parent=gfids[node], name=name)}, call)
         for name, locs in places.items():
             if len(locs) > 1:
                 await checkpoint()
                 todo.append((os.path.join(path, os.fsdecode(name)), await _gfids_at(locs, call)))
+
+
+def _must_stay_separate(namesakes: Iterable[Entry]) -> bool:
+    """Return whether the files differ in size or mtime, and one of them has other names."""
+    stats = []
+    for entry in namesakes:
+        packed = (entry.xdata or {}).get(UNADOPTED_KEY)
+        if entry.iatt is not None:
+            stats.append((entry.iatt.nlink, entry.iatt.size, *divmod(entry.iatt.mtime_ns, 10**9)))
+        elif isinstance(packed, (bytes, memoryview)) and len(packed) == UNADOPTED.size:
+            stats.append(UNADOPTED.unpack(packed))
+    return any(nlink > 1 for nlink, *_ in stats) and len({each[1:] for each in stats}) > 1
 
 
 async def _gfids_at(locs: Mapping[Translator, Loc], call: Call) -> dict[Translator, Gfid]:
