@@ -183,7 +183,7 @@ def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member], Import | None]
     if target is not None:
         top = specs.offsite(top, target)
     if args.trash:
-        specs.trash(top)
+        specs.trash(top, has_items=imported is not None and imported.has_trash)
 
     targets = [target] if isinstance(target, Member) else []
     must_be_empty = [specs.namespace] * (imported.needs_namespace if imported else args.pool)
@@ -250,14 +250,22 @@ def _check_import(args: argparse.Namespace, specs: Specs, imported: Import) -> N
             remedy = Remedy(f"to keep using it, discard the new spec and repeat the command with {option}")
             report(f"warning: the volume had {name}, which the new spec lacks", [remedy])
     if imported.has_trash and args.trash:
-        report("warning: the limits of the volume's trash are unknown", [Remedy("set them before you use the volume")])
+        limit = Remedy("set keep and max-size in the spec")
+        report("warning: the limits of the trash are unknown, so items expire only when space runs out", [limit])
+    if imported.has_offsite and args.offsite is not None:
+        key = Remedy("if it was encrypted, add its key to the spec before you use the volume")
+        report("warning: the new spec does not encrypt the off-site copy", [key])
     if imported.needs_namespace:
         add = Remedy("if you left a disk out, add it to the spec", ("volgraph", "adopt", _operand(args.spec)))
         report("warning: only the lost namespace listed the pool's disks and their names", [add])
     if imported.gaps:
         print(specs.main.text(), end="", flush=True)
         args.opened = SpecWords(_operand(args.spec))
-        remedies = [Remedy(f"save the spec above as {args.spec}"), *chain(*imported.gaps.values())]
+        remedies = [
+            Remedy(f"if {name} still exists, mount it and repeat the command with it") for name in imported.missing
+        ]
+        remedies.append(Remedy(f"{'otherwise, ' * bool(remedies)}save the spec above as {args.spec}"))
+        remedies += chain(*imported.gaps.values())
         if imported.needs_namespace:
             remedies.append(Remedy("to create the namespace", ("mkdir", "-m", "700", specs.namespace.directory)))
             remedies.append(Remedy("to fill it", ("volgraph", "adopt", SPEC)))

@@ -152,6 +152,8 @@ class Import:
     def __init__(self, specs: Specs, bricks: Sequence[Brick], others: Sequence[Member], merge: bool) -> None:
         self.gaps = dict[str, list[Remedy]]()
         """The reasons why the operator must complete the spec."""
+        self.missing = list[str]()
+        """The recorded children that no member matches."""
         self.others = list(others)
         """The members without labels, except for those that replace a missing one."""
         self.is_pool = self.has_mirror = self.needs_namespace = False
@@ -270,11 +272,9 @@ class Import:
             self.others.remove(stand_in)
         name = self._leaf(stand_in or Member(f"{PLACEHOLDER}/{name}"), name or "missing")
         if stand_in is None or not stand_in.host:
-            lost = f"only if {name} is lost for good, use an empty directory for it in the saved spec"
-            self.gaps[f"member {name} of {cluster} is missing"] = [
-                Remedy(f"if {name} still exists, mount its disk and repeat the command with it instead"),
-                Remedy(lost, ("volgraph", "accept", SPEC, name)),
-            ]
+            self.missing.append(name)
+            lost = f"only if {name} is lost for good, create an empty directory and name it in the saved spec; then"
+            self.gaps[f"member {name} of {cluster} is missing"] = [Remedy(lost, ("volgraph", "accept", SPEC, name))]
         return name
 
     def _with_shards(self, top: str) -> str:

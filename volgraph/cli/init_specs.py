@@ -109,6 +109,8 @@ USER = "volgraph"
 PASSWORD_BYTES = 16
 IDLE = {"health-check-interval": "0"}
 """The options of a pool's bricks, which let idle disks spin down."""
+NO_EXPIRY = {"keep": "36500d", "max-size": "100%"}
+"""The options of an existing trash. The defaults could remove items that its lost limits kept."""
 PRIVATE = "It contains a password, so keep it private. The connection is not encrypted unless you add TLS."
 
 
@@ -174,8 +176,9 @@ class Specs:
         comment = "Copies changes off site in the background. To encrypt them, see `volgraph explain follow`."
         return self.main.add(comment, "offsite", "features/follow", options, child)
 
-    def trash(self, child: str) -> str:
-        return self.main.add("Keeps deleted files; see `volgraph trash --help`.", "trash", "features/trash", {}, child)
+    def trash(self, child: str, has_items: bool = False) -> str:
+        comment = "Keeps deleted files; see `volgraph trash --help`."
+        return self.main.add(comment, "trash", "features/trash", NO_EXPIRY if has_items else {}, child)
 
     def _top_mirror(self, children: Sequence[str]) -> str:
         comment = "Every file is on every replica. Change files through the volume, never in the directories above."

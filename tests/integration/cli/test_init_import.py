@@ -137,6 +137,7 @@ def test_hints_recover_from_a_lost_spec_and_a_dead_disk(words, survivors):
     os.mkdir("new")
 
     done = incomplete(*survivors)
+    assert done.stderr.index("repeat the command") < done.stderr.index("save the spec")  # a spec is never overwritten
     completed = done.stdout.replace("/FILL-IN/b", "new")
     assert incomplete("new", *survivors).stdout == completed
     Path("m.vol").write_text(completed)
@@ -233,10 +234,24 @@ def test_trash_and_offsite_copy_are_reported_and_can_be_kept(shape):
     assert "--trash" in notes
     assert "--offsite" in notes
 
-    succeeds("init", "--trash", "--offsite", "far", "m.vol", "a", "b")
+    done = command("init", "--trash", "--offsite", "far", "m.vol", "a", "b")
+    assert (done.returncode, "does not encrypt" in done.stderr) == (0, True)
     succeeds("trash", "restore", "m.vol", "/letter")
     succeeds("heal", "m.vol")
     assert Path("far/letter").read_text() == "dear"
+
+
+def test_old_trash_items_survive_the_import():
+    create_from("ab", MIRROR, "trash type features/trash option keep 3650d subvolumes photos")
+    succeeds("rm", "lost.vol:/letter")
+    [batch] = Path("a").glob(".trashcan/*/2*")
+    last_year = batch.with_name(f"{int(batch.name[:4]) - 1}{batch.name[4:]}".replace("-02-29", "-02-28"))
+    with volgraph.open_sync("lost.vol", top="photos") as volume:
+        volume.rename(f"/{batch.relative_to('a')}", f"/{last_year.relative_to('a')}")
+
+    succeeds("init", "--trash", "m.vol", "a", "b")
+    succeeds("rm", "m.vol:/trip/beach.jpg")
+    assert (last_year / "letter").read_text() == "dear"
 
 
 def test_example_of_the_guide(tmp_path):
