@@ -193,7 +193,10 @@ async def resolve(args: argparse.Namespace) -> int:
 
 
 def _add_adopt(commands: Any) -> None:
-    about = "The files stay where they are. This also rebuilds a lost namespace, and resumes an interrupted adoption."
+    about = (
+        "The files stay where they are. This also rebuilds a lost namespace, and resumes an interrupted adoption. A"
+        " path must be in the pool already: to adopt a new file or directory, name its parent."
+    )
     parser = add_command(commands, "adopt", about, example="pool.vol")
     add_subtree_argument(parser)
     _add_job_options(parser)
