@@ -795,6 +795,14 @@ class HealContext:
         outcomes = await self.on_each(children, fop, *args, **kwargs)
         return {number for number, outcome in outcomes.items() if outcome.ok}
 
+    def source_of_times(self, equal: Sequence[int]) -> int:
+        """Return the first of these copies with equal contents, preferring one that has missed no `setattr`.
+
+        The times of another would undo an acknowledged `utime` on every replica.
+        """
+        stale = self.directed(Kind.METADATA).sinks
+        return min(equal, key=lambda child: child in stale)
+
     async def restore_times(self, source: int, sinks: Iterable[int]) -> set[int]:
         """Give the sinks the times of the source, since a heal must not look like a modification.
 

@@ -187,7 +187,9 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     if healing.in_doubt(Kind.DATA, sources):
         source = best_file(healing.copies, sources)
         edited += await _changed_since_doubt(healing, source, sources - {source})
-        differing = sources - {source} - await _confirm_equal(healing, source, sources - {source})
+        alike = {source, *await copies_equal_to(healing, source, sources - {source})}
+        source = healing.source_of_times([source, *sorted(alike)])
+        differing = sources - {source} - await _confirm_equal(healing, source, alike - {source})
         sources, sinks = sources - differing, sinks | differing
         if len(sources) == 1 and len(differing) > 1:
             postponed = {max(differing)}
@@ -222,12 +224,12 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
 
 
 async def _confirm_equal(healing: HealContext, source: int, others: Collection[int]) -> set[int]:
-    """Return the `others` that already have the source's contents, after giving them its times and syncing them.
+    """Give the source's times to `others`, which already have its contents, and sync them. Return where that worked.
 
     Most dirty flags are left between two writes. Overwriting equal copies would leave only one complete, and make the
     file unavailable to clients that do not reach it.
     """
-    equal = await healing.restore_times(source, await copies_equal_to(healing, source, others))
+    equal = await healing.restore_times(source, others)
     if healing.afr.ensure_durability and equal:
         equal &= await healing.done_on({source, *equal}, Translator.fsync, healing.call, Fd(healing.gfid, os.O_RDWR), 0)
     return equal

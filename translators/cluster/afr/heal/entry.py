@@ -445,7 +445,7 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
             return entries.changed
     elif not entries.changed and not healing.marked(Kind.ENTRY):
         return False
-    source = min(entries.directory.sources)
+    source = healing.source_of_times(sorted(entries.directory.sources))
     all_may_differ = entries.directory.in_doubt or direction.split
     await healing.restore_times(source, (everyone if all_may_differ else direction.sinks) - {source})
     await forget_removed_directories(healing, await healing.journal(), everyone)
