@@ -14,7 +14,7 @@ from itertools import groupby
 
 from .graph import children_first
 from .helpers import read_in_full, write_in_full
-from .runtime.concurrency import BYTES_IN_FLIGHT, CONCURRENCY, open_window, run_concurrently
+from .runtime.concurrency import CONCURRENCY, Budget, open_window, run_concurrently
 from .translator import Translator
 from .types import SEEK_DATA, Buffer, Call, Fd
 
@@ -51,13 +51,14 @@ class SparseReader:
     The last byte is always read, because `seek` does not distinguish a final hole from a truncation. So after the
     iteration, `offset` equals `size` unless the file is shorter.
 
-    From a server, up to `BYTES_IN_FLIGHT` are read ahead concurrently. A step that has failed may be repeated.
+    From a server, pieces are read ahead concurrently, within a `Budget`. A step that has failed may be repeated.
     """
 
     def __init__(self, node: Translator, call: Call, fd: Fd, size: int, offset: int = 0) -> None:
         self._file, self._size = (node, call, fd), size
         self._may_be_in_hole = False
         self._ahead: deque[tuple[int, bytes]] = deque()
+        self._budget = Budget()
         self.offset = offset
         """The end of the last piece."""
 
@@ -78,7 +79,7 @@ class SparseReader:
         if self._may_be_in_hole:
             start = await next_data([self._file], start, self._size - 1)
         elif start and _has_server(self._file[0]):  # the first piece shows whether the file begins with a hole
-            length = BYTES_IN_FLIGHT
+            length = self._budget.max_bytes() // PIECE_BYTES * PIECE_BYTES
 
         async def read(offset: int) -> None:
             pieces[offset] = bytes(await read_in_full(*self._file, min(PIECE_BYTES, self._size - offset), offset))
@@ -86,19 +87,23 @@ class SparseReader:
         await run_concurrently(read, range(start, min(start + length, self._size), PIECE_BYTES))
         while data := pieces.get(start):  # a short read ends the sequence
             self._ahead.append((start, data))
+            self._budget.record(len(data))
             start += len(data)
 
 
-async def write_sparse(node: Translator, call: Call, fd: Fd, data: Buffer, offset: int, old: bytes = b"") -> None:
+async def write_sparse(node: Translator, call: Call, fd: Fd, data: Buffer, offset: int, old: bytes = b"") -> int:
     """Write the pages of `data` that differ from `old`, the range's present contents, which default to zeros.
 
-    The caller sets the size of the file, since it may end in a hole.
+    Return the number of bytes written. The caller sets the size of the file, since it may end in a hole.
     """
+    written = 0
     for at in range(0, len(data), PIECE_BYTES):
         piece = bytes(data[at : at + PIECE_BYTES])
         present = old[at : at + len(piece)].ljust(len(piece), b"\0")
         for run in _differing_runs(piece, present, offset + at):
             await write_in_full(node, call, fd, piece[run], offset + at + run.start)
+            written += min(run.stop, len(piece)) - run.start
+    return written
 
 
 def _differing_runs(new: bytes, old: bytes, offset: int) -> list[slice]:
@@ -123,17 +128,19 @@ async def for_each_piece(
     the pieces overlap if one of the `nodes` involves a server. `progress` receives each step's length, including holes.
     """
     overlaps = size > PIECE_BYTES and any(map(_has_server, nodes))
-    offset, may_be_in_hole = 0, False
+    offset, may_be_in_hole, budget = 0, False, Budget()
 
     async def step(start: int, length: int, skipped: int) -> None:
         nonlocal may_be_in_hole
         may_be_in_hole = await work(start, length)
+        budget.record(0 if may_be_in_hole else length)  # zeros are not sent
         progress(skipped + length)
 
     async with open_window(CONCURRENCY if overlaps else 1) as window:
         while offset < size:
             start = await next_data(files, offset, size - 1) if may_be_in_hole else offset
             length = min(PIECE_BYTES, size - start)
+            window.max_bytes = budget.max_bytes()
             await window.start(partial(step, start, length, start - offset), length)
             await window.wait_until(lambda: not may_be_in_hole)
             offset = start + length

@@ -1,7 +1,7 @@
 """Bounded concurrency, which overlaps the round trips of many objects, or of the blocks of one file.
 
 `run_concurrently` serves a loop over items. `open_window` serves a producer that has to await its next item, such as a
-walk or a stream. Both have the same limits and the same handling of errors.
+walk or a stream. Both have the same limits and the same handling of errors. `Budget` adapts a limit to the link.
 """
 
 from __future__ import annotations
@@ -24,6 +24,39 @@ CONCURRENCY = 16
 """The default limit on the work in flight. It also bounds the open files, which a limit on bytes cannot."""
 BYTES_IN_FLIGHT = 8 << 20
 """The default limit on the sum of the sizes. It fills a link of 1 Gbit/s with round trips of up to 60 ms."""
+BUDGET_BYTES_MIN = 1 << 20
+BUDGET_SECONDS = 1.0
+
+
+class Budget:
+    """The bytes that a transfer may have in flight: one block, plus what the link now carries in a second.
+
+    Queued blocks cannot be recalled. On a slow link, a fixed limit would delay every other request, including pings
+    and the clean-up after a cancellation. There, a transfer therefore sends one block at a time.
+    """
+
+    def __init__(self) -> None:
+        self._totals = deque([(_now(), 0)])  # (time, bytes so far): the last period, and one entry before it
+
+    def record(self, length: int) -> None:
+        """Account for bytes that have just been transferred."""
+        now, totals = _now(), self._totals
+        total = totals[-1][1] + length
+        if len(totals) > 1 and totals[-1][0] == now:
+            totals.pop()
+        totals.append((now, total))
+        while totals[1][0] < now - BUDGET_SECONDS:
+            totals.popleft()
+
+    def max_bytes(self) -> int:
+        (since, before), (_, total) = self._totals[0], self._totals[-1]
+        periods = (_now() - since) / BUDGET_SECONDS
+        carried = (total - before) / periods if periods > 0 else total - before
+        return min(BUDGET_BYTES_MIN + int(carried), BYTES_IN_FLIGHT)
+
+
+def _now() -> float:
+    return anyio.current_time() if has_event_loop() else 0.0
 
 
 class Window:

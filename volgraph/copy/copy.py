@@ -15,10 +15,9 @@ files could otherwise use up the space that was checked for it.
 from __future__ import annotations
 
 import errno
-import math
 import os
 import stat as mode_bits
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -28,7 +27,7 @@ import anyio
 import attrs
 
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, open_window, run_concurrently
+from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, Budget, open_window, run_concurrently
 
 from ..vfs.dirs import ENTRIES_IN_FLIGHT, traverse
 from .trees import CLEAN_UP_SECONDS, Identity, Reader, Tree, Writer, bytes_in, identity_of
@@ -48,9 +47,6 @@ IN_A_BRICK = "Is a brick of the volume, or is inside one"
 
 PROGRESS_BYTES = 16 << 20
 """For a large file, `progress` is called at intervals of this many bytes."""
-
-BUDGET_BYTES_MIN = 2 << 20
-BUDGET_SECONDS = 1.0
 
 TAIL_BYTES = 4096
 """The end of a file is written after all other blocks, so a killed copy never leaves a gap in a file of full size."""
@@ -115,35 +111,6 @@ class _Item:
 
 
 @define(eq=False)
-class Budget:
-    """The bytes that a copy may have in flight: a minimum, plus what the link now carries in a second.
-
-    Queued blocks cannot be recalled. On a slow link, a fixed budget would delay other callers, and keep a cancelled
-    copy from cleaning up in time. The upper limit also bounds what a pool places before the files have used any space.
-    """
-
-    _recent: deque[tuple[float, int]] = field(init=False, factory=deque)
-    _recent_bytes: int = field(init=False, default=0)
-    _began: float = field(init=False, default=math.inf)
-
-    def record(self, length: int) -> None:
-        """Account for bytes that have just been copied."""
-        self._expire()
-        self._recent.append((anyio.current_time(), length))
-        self._recent_bytes += length
-
-    def max_bytes(self) -> int:
-        self._expire()
-        self._began = min(self._began, anyio.current_time())
-        measured = min((anyio.current_time() - self._began) / BUDGET_SECONDS, 1) or 1  # the share of the period
-        return min(BUDGET_BYTES_MIN + int(self._recent_bytes / measured), BYTES_IN_FLIGHT)
-
-    def _expire(self) -> None:
-        while self._recent and self._recent[0][0] < anyio.current_time() - BUDGET_SECONDS:
-            self._recent_bytes -= self._recent.popleft()[1]
-
-
-@define(eq=False)
 class Copy:
     """One copy operation, of a file or of a directory with everything below it.
 
@@ -174,6 +141,7 @@ class Copy:
     """The directories that exist in the target but lack their attributes, by path."""
     _is_remote: bool = field(init=False, default=False)
     _budget: Budget = field(init=False, factory=Budget)
+    """It also bounds what a pool places before the files have used any space."""
 
     async def run(self, path: str, goal: str, follow: bool = True) -> CopyCount:
         """Copy `path` recursively to `goal`. If `follow` is false, a symlink at `path` is copied as a symlink.

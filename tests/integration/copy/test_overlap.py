@@ -259,13 +259,13 @@ def test_drain_overlaps_blocks():
 def test_sparse_reader_reads_ahead_and_resumes_after_an_error():
     async def main():
         async with served([disk := slow_disk()], only) as volume, volume.open("/f", "w+") as file:
-            await file.write(DATA)
+            await file.write(DATA * 3)
             disk.failing_offset = 4 * MIB
-            reader, pieces = SparseReader(volume.graph.top, Call(), file._fd, len(DATA)), []
+            reader, pieces = SparseReader(volume.graph.top, Call(), file._fd, 3 * len(DATA)), []
             with pytest.raises(OSError):
                 async for _, data in reader:
                     pieces.append(data)
-            assert b"".join(pieces + [data async for _, data in reader]) == DATA
+            assert b"".join(pieces + [data async for _, data in reader]) == DATA * 3
             assert disk.most_in_flight == BYTES_IN_FLIGHT
 
     simulate(main)

@@ -9,6 +9,7 @@ import pytest
 
 import volgraph
 from tests.support.follow import NEVER
+from tests.support.protocol import distance
 from tests.support.protocol.distance import FarHosts
 from tests.support.protocol.round_trips import rounds
 from volgraph import Graph, Translator
@@ -59,7 +60,9 @@ async def test_500_small_files_take_few_more_round_trips_than_one():
 
 
 @pytest.mark.virtual_time
-async def test_pieces_of_a_large_file_overlap():
+async def test_pieces_of_a_large_file_overlap(monkeypatch):
+    monkeypatch.setattr(distance, "ONE_WAY_SECONDS", 0.03)  # a second for each piece would mean a slow link
+    limit = len(PIECES) / 2 * 0.06
     pieces, received = iter(PIECES), []
 
     async def source():
@@ -71,8 +74,8 @@ async def test_pieces_of_a_large_file_overlap():
     async with with_distant_target(Memory("far")) as vol:
         target = vol.graph.node("offsite").open_target()
         await target.list("", {}.__setitem__)
-        assert await rounds(target.put("f", source, len(PIECES) * PIECE_BYTES, {})) < len(PIECES) / 2
-        assert await rounds(target.get("f", sink)) < len(PIECES) / 2
+        assert await rounds(target.put("f", source, len(PIECES) * PIECE_BYTES, {})) < limit
+        assert await rounds(target.get("f", sink)) < limit
     assert received == PIECES
 
 

@@ -39,7 +39,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.helpers import NO_FILES, entries_of
-from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, CONCURRENCY, open_window, run_concurrently
+from volgraph.graph.runtime.concurrency import CONCURRENCY, Budget, open_window, run_concurrently
 from volgraph.graph.sparse import SparseReader, write_sparse
 from volgraph.graph.status.diagnosis import down_reason
 from volgraph.graph.xdata import BATCH_FSYNC_KEY
@@ -80,7 +80,8 @@ class VolumeTarget(Target):
         self._writing = Counter[bytes]()
         """The directories that are about to get a file, and must not be removed for being empty."""
         self._large_uploads = 0
-        """They share `BYTES_IN_FLIGHT`, because every other request queues behind their writes."""
+        """They share one budget, because every other request queues behind their writes."""
+        self._budget = Budget()
 
     # --- the target's graph -------------------------------------------------------------------------------------------
 
@@ -267,6 +268,8 @@ class VolumeTarget(Target):
         staged = await self._staging_place()
         staged.gfid = (await top.mknod(making(top, call), staged, stat.S_IFREG | 0o600, 0, 0)).iatt.gfid
         fd, is_large = Fd(staged.gfid, os.O_WRONLY), size > PIECE_BYTES
+        if is_large and not self._large_uploads:
+            self._budget = Budget()  # idle time says nothing about the link
         self._large_uploads += is_large
         try:
             if is_large:  # small ones stay anonymous, or they would use up the target's file descriptors
@@ -285,11 +288,14 @@ class VolumeTarget(Target):
                 top.release(fd)
 
     async def _fill(self, fd: Fd, piece: bytes, rest: Source, limit: int) -> None:
+        async def write(data: bytes, at: int) -> None:
+            self._budget.record(await write_sparse(self._top, self._call, fd, data, at))
+
         offset, ends_in_zero = 0, False
         async with open_window(limit) as window:
             while piece:
-                window.max_bytes = BYTES_IN_FLIGHT // max(self._large_uploads, 1)
-                await window.start(partial(write_sparse, self._top, self._call, fd, piece, offset), len(piece))
+                window.max_bytes = self._budget.max_bytes() // max(self._large_uploads, 1)
+                await window.start(partial(write, piece, offset), len(piece))
                 offset, ends_in_zero, piece = offset + len(piece), piece[-1] == 0, await rest()
         if ends_in_zero:
             await self._top.ftruncate(self._call, fd, offset)

@@ -31,8 +31,9 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import LocalDisk, MigrationProgress, MigrationReport, Unmoved, find
 from volgraph.graph.helpers import entries_of
-from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, CONCURRENCY, open_window
+from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, CONCURRENCY, Budget, open_window
 from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph.sparse import PIECE_BYTES
 from volgraph.graph.status import SPEC, Remedy, refusal
 
 from .. import dir_heal
@@ -344,7 +345,7 @@ class Rescue:
 # --- drain and balance ------------------------------------------------------------------------------------------------
 
 LARGE_MIGRATIONS = 4
-"""Number of large files that migrate concurrently. Each has `BYTES_IN_FLIGHT`, and first waits for its mtime to age."""
+"""Number of large files that migrate concurrently. Each has its own `Budget`, and first waits for its mtime to age."""
 
 EVEN = 0.05
 """`balance` stops when no child's usage exceeds the overall usage by more than this fraction of its size."""
@@ -518,6 +519,8 @@ class Migrator:
     """Run the migration passes even if the first scan finds nothing: a client may be creating a file right now."""
     concurrency: int = CONCURRENCY
     """Number of concurrent migrations. `balance` uses 1, as each decision depends on the previous move."""
+    _budget: Budget = field(init=False, factory=Budget)
+    """More than `LARGE_MIGRATIONS` files migrate concurrently only if one piece of each fits into it."""
     _linked: dict[Gfid, list[File]] = field(factory=dict)
     """Hard-linked files for which not all names have been seen yet."""
     _has_raced: bool = False
@@ -582,6 +585,8 @@ class Migrator:
                 if isinstance(file, Unmoved):
                     inconsistent.append(file)
                 elif names := self._all_names(file):
+                    fitting = self._budget.max_bytes() // min(file.size or 1, PIECE_BYTES)
+                    window.limit = min(max(fitting, LARGE_MIGRATIONS), self.concurrency)
                     await window.start(partial(self._move, migration_lock, names), min(file.size, BYTES_IN_FLIGHT))
         for names in self._linked.values():
             self._skip(names[0], NamesChanged())
@@ -636,6 +641,7 @@ class Migrator:
         def copied(length: int) -> None:
             nonlocal counted
             counted += length
+            self._budget.record(min(length, PIECE_BYTES))  # the rest is a hole
             self.moved.bytes += length
             self.report(self.moved)
 
