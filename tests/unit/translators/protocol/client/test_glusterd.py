@@ -591,16 +591,16 @@ def test_a_brick_with_tls_is_found_by_the_port_map_which_has_none(backend: str, 
         glusterd = await cluster.network.at("server").listen("*", 24007, accept)
         server = Server("server", [cluster.bricks[0]], listen_port=5000, **tls)
         alone = Server("alone", [Memory("brick0")], listen_port=24007, **tls)
-        seams = Seams(network=cluster.network.at("client"))
-        async with Graph(server, Seams(network=cluster.network.at("server"))):
+        seams = simulated(1, "client", cluster.network)
+        async with Graph(server, simulated(1, "server", cluster.network)):
             far = Client("far", remote_host="server", remote_subvolume="brick0", **fields("client"))
             async with volgraph.open(far, seams=seams) as volume:
                 await volume.mkdir("/d")
             assert cluster.names(0) == {"d"}
         glusterd.close()
-        async with Graph(alone, Seams(network=cluster.network.at("server"))):
+        async with Graph(alone, simulated(1, "server", cluster.network)):
             far = Client("far", remote_host="server", remote_subvolume="brick0", **fields("client"))
-            async with volgraph.open(far, seams=Seams(network=cluster.network.at("client"))) as volume:
+            async with volgraph.open(far, seams=simulated(1, "client", cluster.network)) as volume:
                 await volume.mkdir("/e")
 
     on_simulated_time(test, backend)
