@@ -6,6 +6,7 @@ import errno
 import hashlib
 import os
 import re
+import stat
 import struct
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
@@ -165,6 +166,13 @@ def may_be_conflict_copy_of(version: bytes, file: bytes) -> bool:
 
 UPPER_LAYER_XATTRS = ("trusted.glusterfs.shard.", "trusted.glusterfs.dht")
 """The sizes of a sharded file; the layout of a directory and the target of a link file."""
+LINK_MODE = stat.S_ISVTX
+"""The mode of a distribute's link file, which is empty and names the child that has the data."""
+
+
+def has_link_mode(iatt: Iatt) -> bool:
+    """Return whether the mode is that of a link file. A user's file may have the same mode, but has no `linkto`."""
+    return iatt.is_file and stat.S_IMODE(iatt.mode) == LINK_MODE
 
 
 # --- merging the outcomes of a fan-out --------------------------------------------------------------------------------

@@ -39,8 +39,9 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.helpers import write_in_full
+from volgraph.translators.common.cluster import has_link_mode
 
-from .layout import COPIED_MODE, LINKTO_KEY, has_link_mode, has_migrating_mode, without_migrating_mode
+from .layout import COPIED_MODE, LINKTO_KEY, has_migrating_mode, without_migrating_mode
 from .lookup import Found, found_by_gfid, place_of
 from .members import Children, as_root
 

@@ -18,6 +18,7 @@ from functools import lru_cache
 from volgraph.graph import ROOT_LOC, Call, Iatt, Space, State, Translator, Xdata, fan_out
 from volgraph.graph._attrs import frozen
 from volgraph.graph.options import Share
+from volgraph.translators.common.cluster import has_link_mode
 
 LAYOUT_KEY = "trusted.glusterfs.dht"
 """The xattr that holds a child's range."""
@@ -264,7 +265,6 @@ class FreeSpace:
 LINKTO_KEY = "trusted.glusterfs.dht.linkto"
 """The xattr that holds the name of the other child, NUL-terminated."""
 
-LINK_MODE = mode_bits.S_ISVTX
 COPIED_MODE = mode_bits.S_ISGID | mode_bits.S_ISVTX
 
 
@@ -272,11 +272,6 @@ def linkto_of(xdata: Xdata | None) -> str:
     """Return the name of the other child, or ""."""
     value = None if xdata is None else xdata.get(LINKTO_KEY)
     return value.rstrip(b"\0").decode(errors="replace") if isinstance(value, bytes) else ""
-
-
-def has_link_mode(iatt: Iatt) -> bool:
-    """Return whether the mode is that of a link file. A user's file may have the same mode, but has no `linkto`."""
-    return iatt.is_file and mode_bits.S_IMODE(iatt.mode) == LINK_MODE
 
 
 def is_link(iatt: Iatt, xdata: Xdata | None) -> bool:

@@ -33,11 +33,11 @@ from volgraph.graph._attrs import define
 from volgraph.graph.errors import with_errno
 from volgraph.graph.features import PathHint, lookup_components, lookup_path
 from volgraph.graph.status import Remedy, refusal
-from volgraph.translators.common.cluster import version_of
+from volgraph.translators.common.cluster import LINK_MODE, version_of
 
 from . import dir_heal
 from .dir_heal import gfid_at
-from .layout import LINK_MODE, LINKTO_KEY, child_for, has_migrating_mode, is_link, linkto_of, without_migrating_mode
+from .layout import LINKTO_KEY, child_for, has_migrating_mode, is_link, linkto_of, without_migrating_mode
 from .locks import locked, name_locks
 from .members import ABSENT, OWN_PREFIX, Answers, Children, are_offline, as_root, asking, without_own
 

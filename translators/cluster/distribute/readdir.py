@@ -13,9 +13,10 @@ from collections.abc import Collection, Mapping, Sequence
 from volgraph.graph import Call, Entries, Entry, Fd, Gfid, Loc, ReplyFuture, Translator, fail
 from volgraph.graph.features import LISTING_BYTES
 from volgraph.graph.replies import DIRECTORY, FILE
+from volgraph.translators.common.cluster import has_link_mode
 
 from .dir_heal import layout_of
-from .layout import Layout, child_for, has_link_mode, has_migrating_mode, linkto_of, without_migrating_mode
+from .layout import Layout, child_for, has_migrating_mode, linkto_of, without_migrating_mode
 from .lookup import find
 from .members import OF_FILES, Children, are_offline, asking, joined, permissions, without_own
 

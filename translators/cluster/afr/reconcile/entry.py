@@ -25,6 +25,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, Loc
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.xdata import MOVED_BY_FSCK
+from volgraph.translators.common.cluster import has_link_mode
 from volgraph.translators.common.missed_changes import LACKED, NOTHING, UNKNOWN, PreImage
 
 from ..changelog import NO_REPLICAS, Journal, Kind
@@ -999,6 +1000,8 @@ def _compare(entry: DirEntry, live: Objects, model: int, selection: Selection) -
 
 def _is_duplicate(files: Objects, child: int, model: int) -> Judging[bool]:
     """Return whether the file of `model` can replace that of `child` without losing a version or widening access."""
+    if has_link_mode(files[child]) and not files[child].size:  # the distribute above saves the file that it points to
+        return True
     return (yield from IsPrefix(child, model, files)) and not (yield from IsMoreOpen(model, child, files))
 
 
