@@ -35,7 +35,8 @@ from volgraph.graph.runtime.mounts import mount_point_of, types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Remedy, SpecWords, refusal, remedies_of, with_remedies
 from volgraph.graph.status.text import hints, human, lines
-from volgraph.translators.common.merge import ACL_KEYS, Access, prepare_merge, require_mergeable, restricted_mode
+from volgraph.translators.cluster.access import ACL_KEYS, Access
+from volgraph.translators.cluster.merge import prepare_merge, require_mergeable, restricted_mode
 from volgraph.translators.common.mountpoints import may_create, missing_by_fstab
 from volgraph.volspec import parse
 from volgraph.volspec.errors import printable
@@ -412,7 +413,7 @@ def _check_permissions(filled: Sequence[str]) -> None:
         while todo:
             path, tops = todo.pop()
             say(path)
-            found = {top: Access(Iatt(NULL_GFID, os.stat(top + path)), _acls_of(top + path)) for top in tops}
+            found = {top: Access.from_iatt(Iatt(NULL_GFID, os.stat(top + path)), _acls_of(top + path)) for top in tops}
             require_mergeable(path, found)
             holders = defaultdict[str, list[str]](list)
             for top in tops:

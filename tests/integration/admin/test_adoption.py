@@ -17,7 +17,7 @@ from tests.support.commands import command
 from tests.support.status import commands, findings, status
 from tests.support.trash import snapshot
 from volgraph.translators import Memory, Posix, Unify
-from volgraph.translators.cluster.unify.access import Access
+from volgraph.translators.cluster.access import Access
 from volgraph.translators.storage import permissions as acls
 from volgraph.translators.storage.permissions import ACCESS, DEFAULT, AclEntry
 

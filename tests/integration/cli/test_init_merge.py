@@ -9,7 +9,6 @@ import pytest
 from tests.support.commands import command
 from tests.support.init import files_in, fill, succeeds
 from volgraph.translators.cluster.afr.replicas import QUICK_BYTES_MAX
-from volgraph.translators.common.merge import ACCESS_ACL
 from volgraph.translators.storage import permissions as acl
 
 CURRENT, BACKUP = "one\ntwo\n", "one\ntwo\nrevoked\n"
@@ -165,7 +164,7 @@ def test_empty_member_is_private_before_the_first_copy(monkeypatch):
 
 
 def set_acl(path):
-    os.setxattr(path, ACCESS_ACL, ONE_READER)
+    os.setxattr(path, acl.ACCESS, ONE_READER)
 
 
 def set_owner(path):
@@ -190,7 +189,7 @@ def test_directories_of_different_users_are_merged_only_once_they_match(how, pat
     succeeds(*done.args)
     for member in "ab":
         assert files_in(member).keys() == {"d/a", "d/b"}
-        assert ACCESS_ACL in os.listxattr(f"{member}/{path}") or os.stat(f"{member}/{path}").st_uid == 77
+        assert acl.ACCESS in os.listxattr(f"{member}/{path}") or os.stat(f"{member}/{path}").st_uid == 77
 
 
 def test_join_neither_exposes_a_private_disk_nor_restricts_the_volume():

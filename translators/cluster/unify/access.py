@@ -12,102 +12,23 @@ import stat
 from collections.abc import AsyncIterator, Collection, Iterable
 from contextlib import asynccontextmanager, suppress
 from functools import reduce
-from operator import and_, or_
+from operator import and_
 
 import attrs
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Loc, LookedUp, NewAttributes, Translator, children_first
-from volgraph.graph._attrs import frozen
-from volgraph.translators.storage import permissions
-from volgraph.translators.storage.permissions import (
-    ACCESS,
-    DEFAULT,
-    GROUP,
-    GROUP_OBJ,
-    MASK,
-    OTHER,
-    USER,
-    USER_OBJ,
-    Acl,
-    AclEntry,
-)
+from volgraph.translators.cluster.access import PUBLIC, Access
+from volgraph.translators.storage.permissions import ACCESS, DEFAULT
 
-from .attrs import KEYS, SET_ID, acls_in
+from .attrs import KEYS, SET_ID
 from .intents import locked
 from .members import Members
 from .ondisk import is_empty
 
 log = logging.getLogger("volgraph.unify")
 
-PUBLIC = 0o755
-"""The mode of a new directory under the usual umask, and of the root of a new file system."""
 JOIN_LOCK = b".volgraph-access"
 """The entry lock in a directory that serializes joins. Its holder takes no other lock."""
-
-
-@frozen
-class Access:
-    """The owner, mode and ACLs of an object."""
-
-    uid: int
-    gid: int
-    mode: int
-    acl: bytes | None = None
-    default_acl: bytes | None = None
-
-    @classmethod
-    def of(cls, reply: LookedUp) -> Access:
-        """Read the reply to `lookup_access`."""
-        iatt, acls = reply.iatt, acls_in(reply.xdata)
-        return cls(iatt.uid, iatt.gid, stat.S_IMODE(iatt.mode), acls[ACCESS], acls[DEFAULT])
-
-    def __str__(self) -> str:
-        return f"{self.uid}:{self.gid} {self.mode:04o}{' with an ACL' if self.acl or self.default_acl else ''}"
-
-    def __and__(self, other: Access) -> Access:
-        """Return permissions for a directory that grant nobody more than either of the two.
-
-        If the owners differ, root becomes the owner, since an owner can grant itself anything.
-        """
-        if self == other:
-            return self
-        same_group, default = self.gid == other.gid, self.default_acl
-        acl = _intersection(_entries(self.acl, self.mode), _entries(other.acl, other.mode), same_group)
-        if default != other.default_acl:
-            defaults = _entries(default, PUBLIC), _entries(other.default_acl, PUBLIC)
-            default = permissions.packed(_intersection(*defaults, same_group))
-        mode = permissions.mode_of(acl) | self.mode & SET_ID | (self.mode | other.mode) & stat.S_ISVTX
-        stored = None if permissions.is_only_a_mode(acl) else permissions.packed(acl)
-        return Access(self.uid if self.uid == other.uid else 0, self.gid, mode, stored, default)
-
-
-def _entries(acl: bytes | None, mode: int) -> Acl:
-    """Return the effective rights of an ACL, without its mask. If there is no ACL, return those of the mode."""
-    if not acl or not (entries := permissions.parse(acl)):
-        return [AclEntry(USER_OBJ, mode >> 6 & 7), AclEntry(GROUP_OBJ, mode >> 3 & 7), AclEntry(OTHER, mode & 7)]
-    mask = next((each.rights for each in entries if each.tag == MASK), 7)
-    return [
-        each if each.tag in (USER_OBJ, OTHER) else each._replace(rights=each.rights & mask)
-        for each in entries
-        if each.tag != MASK
-    ]
-
-
-def _intersection(one: Acl, other: Acl, same_group: bool) -> Acl:
-    """Intersect two results of `_entries`, for an object with the owning group of the first."""
-
-    def granted(acl: Acl, tag: int, id: int) -> int:
-        """Return the rights that every user who matches this entry has, whatever other groups they are in."""
-        least = reduce(and_, (each.rights for each in acl if each.tag in (GROUP_OBJ, GROUP, OTHER)))
-        if acl is other and not same_group and tag in (GROUP_OBJ, OTHER):
-            return least
-        return next((each.rights for each in acl if (each.tag, each.id) == (tag, id)), least)
-
-    subjects = {(each.tag, each.id) for each in (*one, *other)}
-    found = [AclEntry(tag, granted(one, tag, id) & granted(other, tag, id), id) for tag, id in subjects]
-    if any(tag in (USER, GROUP) for tag, _ in subjects):  # the mask includes OTHER: Linux ignores an ACL with mask 0
-        found.append(AclEntry(MASK, reduce(or_, (each.rights for each in found if each.tag != USER_OBJ))))
-    return sorted(found, key=lambda each: (each.tag, each.id))
 
 
 # --- reading and writing ----------------------------------------------------------------------------------------------

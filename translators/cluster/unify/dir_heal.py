@@ -29,9 +29,10 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.status import refusal
+from volgraph.translators.cluster.access import Access
 
 from . import attrs, problems
-from .access import Access, is_foreign_group, is_incomplete, join_access, keeping_mtime, lookup_access
+from .access import is_foreign_group, is_incomplete, join_access, keeping_mtime, lookup_access
 from .attrs import ABSENT, CORRUPT_ENTRY, differing_type
 from .backlog import free_names, is_at, put_directory
 from .intents import locked

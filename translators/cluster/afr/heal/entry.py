@@ -25,8 +25,8 @@ from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.replies import FILE
 from volgraph.graph.runtime.concurrency import CONCURRENCY, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.translators.cluster.access import Access
 from volgraph.translators.common.cluster import is_conflict_copy
-from volgraph.translators.common.merge import Access
 from volgraph.translators.common.missed_changes import LACKED, PreImage
 from volgraph.volspec.errors import printable
 

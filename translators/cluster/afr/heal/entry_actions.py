@@ -19,7 +19,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.healing import NameChange
 from volgraph.graph.runtime.tasks import checkpoint
-from volgraph.translators.common.merge import Access
+from volgraph.translators.cluster.access import Access
 from volgraph.translators.common.missed_changes import LACKED, PreImage, ours
 
 from ..changelog import CONTENTS, Kind, packed

@@ -23,8 +23,8 @@ from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.helpers import entries_of as list_entries
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.graph.status.diagnosis import causes, diagnose
+from volgraph.translators.cluster.merge import prepare_merge
 from volgraph.translators.common.cluster import synced
-from volgraph.translators.common.merge import prepare_merge
 from volgraph.translators.common.missed_changes import NOTHING
 from volgraph.translators.storage.changelog import AFR_PREFIX
 

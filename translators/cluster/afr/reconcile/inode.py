@@ -21,8 +21,8 @@ from itertools import product
 
 from volgraph.graph import Acknowledged, Answers, Gfid, Iatt, NewAttributes, Translator, fail
 from volgraph.graph.xdata import BASELINE_KEY, BYPASS_KEY, ENCODED_KEY
+from volgraph.translators.cluster.access import Access
 from volgraph.translators.common.baseline import QUIESCENT_NS, Baseline, BaselineState
-from volgraph.translators.common.merge import Access
 from volgraph.translators.common.missed_changes import (
     CLOCKS_DIFFER_NS,
     NOTHING,
@@ -322,7 +322,7 @@ async def examine_contents(healing: HealContext, quick: bool = False) -> None:
 def _may_extend(healing: HealContext, iatts: Mapping[int, Iatt], longest: Collection[int]) -> bool:
     """Return whether the `longest` copies may overwrite the others, provided that those are their prefixes."""
     shorter = iatts.keys() - longest
-    access = {child: Access.of(iatt, healing.xattrs[child]) for child, iatt in iatts.items()}
+    access = {child: Access.from_iatt(iatt, healing.xattrs[child]) for child, iatt in iatts.items()}
     exposes = any(access[sink].is_wider_than(access[source]) for sink, source in product(shorter, longest))
     return not exposes and shorter.isdisjoint(healing.afr.choice.shared) and not newer_and_shorter(iatts)
 

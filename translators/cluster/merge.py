@@ -17,57 +17,16 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from itertools import permutations
 
-from volgraph.graph import ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, NewAttributes, Translator, Xdata
-from volgraph.graph._attrs import frozen
+from volgraph.graph import ROOT_GFID, Call, Entry, Gfid, Loc, NewAttributes, Translator
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.replies import DIRECTORY, FILE
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.xdata import UNADOPTED, UNADOPTED_KEY
 
+from .access import GROUP_AND_OTHERS, Access
+
 log = logging.getLogger("volgraph.afr")
-
-ACCESS_ACL = "system.posix_acl_access"
-ACL_KEYS = (ACCESS_ACL, "system.posix_acl_default")
-GROUP_AND_OTHERS = 0o077
-READ_AND_SEARCH = 0o5
-
-
-@frozen
-class Access:
-    """The owner, mode and ACLs of one object."""
-
-    iatt: Iatt
-    acls: Mapping[str, bytes]
-
-    @classmethod
-    async def read(cls, node: Translator, call: Call, gfid: Gfid) -> Access:
-        reply = await node.lookup(call.with_xdata({"list-xattr": 1}), Loc(gfid))
-        return cls.of(reply.iatt, reply.xdata or {})
-
-    @classmethod
-    def of(cls, iatt: Iatt, xattrs: Xdata) -> Access:
-        return cls(iatt, {key: bytes(xattrs[key]) for key in ACL_KEYS if key in xattrs})
-
-    def __str__(self) -> str:
-        acl = ", an ACL" if ACCESS_ACL in self.acls else ""
-        return f"owner {self.iatt.uid}:{self.iatt.gid}, mode {stat.S_IMODE(self.iatt.mode):o}{acl}"
-
-    @property
-    def principals(self) -> tuple[int, int, bytes | None]:
-        """Whom the bits of the mode apply to."""
-        return self.iatt.uid, self.iatt.gid, self.acls.get(ACCESS_ACL)
-
-    def is_wider_than(self, other: Access) -> bool:
-        """Return whether this may grant a user a right that `other` denies. An owner's right to write is ignored."""
-        mode, other_mode = self.iatt.mode, other.iatt.mode
-        public = 0 if ACCESS_ACL in other.acls else other_mode >> 3 & other_mode & 0o7
-        if self.iatt.uid not in (0, other.iatt.uid) and READ_AND_SEARCH & mode >> 6 & ~public:
-            return True
-        if other_mode & ~mode & stat.S_ISVTX and mode & 0o022:
-            return True
-        allowed = other_mode if self.principals[1:] == other.principals[1:] else public << 3 | public
-        return bool(mode & ~allowed & GROUP_AND_OTHERS)
 
 
 def restricted_mode(mode: int, others: Collection[int]) -> int:
@@ -101,25 +60,25 @@ async def prepare_merge(
     `volume` is a replica of the volume that the trees join. It has users, so it is never restricted. Raise EPERM, with
     no mode changed, if that would be necessary, or if owners or ACLs make one directory more open than another.
     """
-    changes = list[tuple[Translator, str, Iatt, int]]()
-    async for path, found in _common_directories([*([volume] if volume else []), *joining], call):
+    changes = list[tuple[Translator, str, Gfid, int, int]]()
+    async for path, gfids in _common_directories([*([volume] if volume else []), *joining], call):
         progress(path)
+        found = {node: await Access.read(node, call, gfid) for node, gfid in gfids.items()}
         require_mergeable(path, {node.name: each for node, each in found.items()}, volume.name if volume else "")
-        modes = [each.iatt.mode for each in found.values()]
+        modes = [each.mode for each in found.values()]
         for node, access in found.items():
-            mode = restricted_mode(access.iatt.mode, modes)
-            if node is not volume and mode != stat.S_IMODE(access.iatt.mode):
-                changes.append((node, path, access.iatt, mode))
-    for node, path, iatt, mode in changes:
+            mode = restricted_mode(access.mode, modes)
+            if node is not volume and mode != access.mode:
+                changes.append((node, path, gfids[node], access.mode, mode))
+    for node, path, gfid, before, mode in changes:
         await checkpoint()
-        before = stat.S_IMODE(iatt.mode)
         log.warning("restricting %r on %s from mode %o to %o, to match another replica", path, node.name, before, mode)
-        await node.setattr(call, Loc(iatt.gfid), NewAttributes(mode=mode))
+        await node.setattr(call, Loc(gfid), NewAttributes(mode=mode))
 
 
 async def _common_directories(
     nodes: Sequence[Translator], call: Call
-) -> AsyncIterator[tuple[str, dict[Translator, Access]]]:
+) -> AsyncIterator[tuple[str, dict[Translator, Gfid]]]:
     """Yield each path that is a directory on several nodes.
 
     A directory without a gfid gets that of its namesakes, and a file that `_must_stay_separate` gets its own.
@@ -130,7 +89,7 @@ async def _common_directories(
         path, gfids = todo.pop()
         if len(gfids) < 2:
             continue
-        yield path, {node: await Access.read(node, call, gfid) for node, gfid in gfids.items()}
+        yield path, gfids
         places = defaultdict[bytes, dict[Translator, Loc]](dict)
         files = defaultdict[bytes, dict[Translator, Entry]](dict)
         skipped = NO_FILES if path == "/" else (b".", b"..")
