@@ -8,7 +8,7 @@ import pytest
 from tests.support.protocol.distant_mirror import MIB, mirror, seconds, served, simulate, source_tree
 from tests.support.stack_matrix import Stack
 from tests.support.waiting import until
-from volgraph.graph import Translator
+from volgraph.graph import State, Translator
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.heal import daemon
 from volgraph.translators.cluster.afr.heal.history import ScrubCursor
@@ -98,6 +98,28 @@ def test_cancelled_scrub_stops_reading():
             await anyio.sleep(60)
             assert len(bricks[0].read) <= COMPARISONS_MAX
             assert (await volume.heal(verify=True)).clean
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("rate", [None, 100 * MIB])
+def test_replica_that_returns_during_a_scrub_is_read_in_full(rate):
+    bricks = [Checksums(name, [Memory("disk")]) for name in "abc"]
+
+    async def main():
+        async with served(bricks) as volume:
+            network = volume.graph.top.seams.network._network
+            for number in range(60):
+                await volume.write_bytes(f"/{number}", b"x")
+            await anyio.sleep(5)
+            async with anyio.create_task_group() as group:
+                group.start_soon(lambda: volume.heal(verify=True, rate=rate))
+                await until(lambda: bricks[0].reading)
+                network.partition("client", "a")
+                await until(lambda: len(bricks[1].read) > COMPARISONS_MAX + 4, seconds=120)
+                network.mend()
+            assert volume.graph.node("to-a").state is State.UP
+            assert len(bricks[0].read) == 60
 
     simulate(main)
 

@@ -179,6 +179,8 @@ class HealSweep(Run):
     """Directories that are unhealed for any other reason."""
     unconfirmed: set[Gfid] = field(factory=set)
     """Objects that the concurrent comparison of a scrub has left to be healed alone."""
+    compared_without: dict[int, set[Gfid]] = field(factory=dict)
+    """By replica, the objects that a scrub compared while it was offline. They are compared again if it returns."""
     progressed: bool = False
     """True if the current pass has made progress, even on a part of an object."""
     met_other_healer: bool = False
@@ -649,7 +651,8 @@ class HealDaemon:
         order = sorted(waiting) if comparison is None else await comparison.in_turn(waiting)
         for _ in range(PASSES_MAX):
             await self._pass_once(run, order, comparison)
-            order, counted = sorted(run.unhealed), run.edits.counting and bool(run.edits.files)
+            again = run.unhealed.union(*(run.compared_without.pop(child, ()) for child in self.afr.replicas.up))
+            order, counted = sorted(again), run.edits.counting and bool(run.edits.files)
             run.edits.counting = False
             if not order:
                 break
@@ -783,6 +786,9 @@ class HealDaemon:
             self._log_reappeared(item.path or await path_of_directory(self.afr, gfid), item.came_back)
         item.reason, item.conflicts, item.code, item.errors = reason, conflicts, code, errors
         run.note(result, item)
+        if run.thorough and result in (Result.NOTHING, Result.HEALED):
+            for child in healing.away:
+                run.compared_without.setdefault(child, set()).add(gfid)
         if gfid in run.unhealed and gfid not in run.waiting and healing.may_be_directory:
             run.stuck.add(gfid)
         run.progressed = run.progressed or healing.progress
