@@ -258,7 +258,7 @@ HEALING = (
         by_scenario(a_disk_that_is_back_after_another_one_had_its_place),
     ),
     Mutant(
-        "L62",
+        "L86",
         "an old disk brings a removed directory back, and its files are removed again",
         what_was_missed_in_a_removed_directory_stays_on_record,
         by_scenario(a_disk_that_brings_back_a_directory_removed_before_its_successor_came),
