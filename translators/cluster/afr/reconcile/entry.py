@@ -495,11 +495,17 @@ def why_stale(entry: DirEntry, child: int) -> Judging[Rule | None]:
 def _best_pre_image(entry: DirEntry, child: int, at_name: PreImage) -> Judging[PreImage]:
     """Return the pre-image with which to compare a replica's object.
 
-    The object may have been moved here just as the replica went offline. The journal then has it at the old name. But a
-    file that was moved here on this replica alone, and that no other has any more, is the last version.
+    The object may have been moved here just as the replica went offline. The journal then has it at the old name. That
+    entry does not count in two cases:
+
+    - Another replica may have missed the object's move to this name. If a quorum healed this replica meanwhile, the
+      other still journals moves that have long been applied here.
+    - A file that was moved here on this replica alone, and that no other has any more, is the last version.
     """
     directory, iatt = entry.directory, entry.objects[child]
     if all(each.gfid == iatt.gfid for each in at_name.each) and (yield from Matches(child, iatt, at_name)):
+        return at_name
+    if directory.quorum.overlaps and (yield from _was_moved_here(entry, child, at_name)):
         return at_name
     others = directory.members - {child}
     all_missed = all(directory.is_fully_journaled(other) and entry.has_missed(other) for other in others)
