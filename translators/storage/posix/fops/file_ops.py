@@ -12,7 +12,9 @@ import os
 import re
 import sys
 import zlib
+from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from sys import getrefcount
 from typing import Any, TypeVar
@@ -91,6 +93,8 @@ class Buffers:
 
 SYNCFS_ERRORS_SINCE = (5, 8)
 """The first kernel version in which syncfs reports writeback errors."""
+SEPARATE_SYNCS_MAX = 32
+"""Without syncfs, the number of a batch's syncs that run concurrently. Each holds a file descriptor."""
 
 
 @define(eq=False)
@@ -104,14 +108,28 @@ class SyncBatcher:
     """The reply shared by all requests since the last sync began."""
     _failed: OSError | None = field(init=False, default=None)
     """The error of the last sync."""
+    _separate: deque[ReplyFuture[Any]] = field(init=False, factory=deque)
 
     def __attrs_post_init__(self) -> None:
         release = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
         self.possible = sys.platform == "linux" and release >= SYNCFS_ERRORS_SINCE
 
     def wanted(self, call: Call) -> bool:
-        """Return whether the call asks for batching and this brick can provide it."""
-        return call.asked(BATCH_FSYNC_KEY) is not None and self.possible and not self.node.uses_worker
+        """Return whether the call asks for batching. A brick in worker mode ignores that."""
+        return call.asked(BATCH_FSYNC_KEY) is not None and not self.node.uses_worker
+
+    def sync_separately(self, sync: Callable[[], Awaitable[R]]) -> ReplyFuture[R]:
+        """Run an ordinary sync once it is its turn."""
+        earlier = self._separate.popleft() if len(self._separate) >= SEPARATE_SYNCS_MAX else None
+
+        async def run() -> R:
+            if earlier is not None:
+                with suppress(OSError):  # its own caller gets the error
+                    await earlier
+            return await sync()
+
+        self._separate.append(self.node.tasks.start(run()))
+        return self._separate[-1]
 
     async def sync_names(self, gfid: Gfid) -> Acknowledged:
         """Implement fsyncdir: sync a directory's entries and the handles of their objects."""
@@ -303,6 +321,8 @@ class ContentFops:
         if call.asked(XATTR_BARRIER_KEY) is not None:
             return self._sync_counters()
         if self.gathered.wanted(call):
+            if not self.gathered.possible:
+                return self.gathered.sync_separately(partial(self.node.fsync, call.with_xdata(None), fd, datasync))
             return self.gathered.sync_file(self._attributes_of(fd)) if call.attributes else self.gathered.sync()
         slot = fd.slots.get(self.node)
         if slot is None:
@@ -330,6 +350,8 @@ class ContentFops:
 
     def fsyncdir(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Acknowledged]:
         if self.gathered.wanted(call):
+            if not self.gathered.possible:
+                return self.gathered.sync_separately(partial(self.node.fsyncdir, call.with_xdata(None), fd, datasync))
             return self.gathered.sync_names(fd.gfid)
         slot = fd.slots.get(self.node)
         if slot is None:
