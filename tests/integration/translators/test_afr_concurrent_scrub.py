@@ -124,6 +124,20 @@ def test_replica_that_returns_during_a_scrub_is_read_in_full(rate):
     simulate(main)
 
 
+@pytest.mark.anyio
+async def test_scrub_stores_the_baseline_that_decides_a_later_edit(tmp_path):
+    stack = Stack("afr/server", tmp_path)
+    async with stack.opened() as volume:
+        await volume.write_bytes("/f", b"data")
+    async with stack.opened() as volume:
+        assert (await volume.heal(verify=True)).clean
+    for disk in stack.replica(1):
+        (tmp_path / disk / "f").write_bytes(b"edited")
+    async with stack.opened() as volume:
+        assert (await volume.heal(verify=True)).clean
+        assert await volume.read_bytes("/f") == b"edited"
+
+
 def corrupt(path):
     before = path.stat()
     path.write_bytes(b"DATA")

@@ -71,7 +71,7 @@ async def _check(
     test: Callable[[HealContext], Awaitable[bool]], results: dict[Gfid, bool], healing: HealContext
 ) -> None:
     results[healing.gfid] = False
-    with suppress(Exception):  # the heal of this object repeats the step, and reports the error
+    with suppress(Exception):  # even a bug must fail only this object, whose heal repeats the step and reports it
         results[healing.gfid] = await test(healing)
 
 
