@@ -98,8 +98,6 @@ async def _probe_leaf(leaf: Translator, problems: tuple[Problem, ...]) -> Probe:
     if (reply.xdata or {}).get(SUSPECT_KEY):
         problems += (Problem(Code.SUSPECT, leaf.name, f"{leaf.name} was in use when its machine went down"),)
     behind = await status_behind(leaf) if features_of(leaf).native_server else None
-    if behind is None and (remote := implementation_of(leaf, Remote)) is not None and remote.server_heals:
-        problems += _no_reply(leaf)
     try:
         space = await leaf.statfs(Call(), ROOT_LOC)
     except OSError:
@@ -140,6 +138,11 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
             backlog = None
         history = probed.history or HealHistory()
         healer, remote = implementation_of(node, Healable), implementation_of(node, Remote)
+        if is_up and name in probes and probed.behind is None and remote is not None and remote.server_heals:
+            # It may also have connected since the probe. Either way, a mirror behind it may lack a replica.
+            (notice,) = _no_reply(node)
+            problems[name][:] = [each for each in problems[name] if each != notice]
+            problems[name].append(attrs.evolve(notice, impact=Impact.DEGRADED))
         follower = implementation_of(node, Following)
         is_pool = implementation_of(node, Rebalancing) is not None
         status = NodeStatus(
@@ -167,7 +170,7 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
             last_change=history.last_change,
             versions=probed.conflict_copies,
             behind=probed.behind,
-            leaves=leaves.get(name, 0),
+            leaves=0 if remote is None else leaves.get(name, 0),
             server="" if remote is None else remote.server,
             standbys=() if remote is None else tuple(map(str, remote.standbys)),
             is_pool=is_pool,

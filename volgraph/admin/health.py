@@ -200,6 +200,8 @@ def missing_children(tree: NodeStatus) -> list[tuple[NodeStatus, NodeStatus]]:
 def judge(tree: NodeStatus, spec: SpecWords) -> Health:
     """Derive the health from a status tree. `spec` appears in the remedies, and should be as the user gave it."""
     found = (*_findings(tree), *misplacements(outline_of_status(tree)))
+    if all(_verdict(finding) == "healthy" for finding in found):
+        found += tuple(_unconfirmed(tree))
     findings = [spec.resolve_problem(finding) for finding in dict.fromkeys(found)]
     unused = {(each.code, node.name) for node in with_served(tree) for each in node.problems_of(Impact.QUARANTINED)}
     findings.sort(key=lambda each: _severity(each, (each.code, each.node) in unused), reverse=True)
@@ -334,6 +336,16 @@ def _findings(tree: NodeStatus) -> Iterator[Problem]:
                 yield _reported(node, problem, tree.is_up, node.name in pooled)
         if node.behind is not None:
             yield from _behind_server(node, node.behind)
+
+
+def _unconfirmed(tree: NodeStatus) -> Iterator[Problem]:
+    """Yield a finding if not all replicas count as good, so that the verdict never contradicts that count."""
+    for node in with_served(tree):
+        good, total = _redundancy(node)
+        if total > 1 and good != total:
+            message = f"not all {total} replicas of {node.name} are known to be good"
+            yield Problem(Code.UNCHECKED, node.name, message, (_run("to check again", "status"),))
+            return
 
 
 def conflict_copies_notice(count: int) -> str:

@@ -8,6 +8,7 @@ from volgraph import NodeStatus
 from volgraph.admin.health import judge
 from volgraph.graph.healing import HealProgress
 from volgraph.graph.status import Impact, Problem, SpecWords
+from volgraph.graph.status.probe import probe, status_of
 from volgraph.translators import Afr
 
 HEALING = {"progress": HealProgress(14, 100), "pending": 86}
@@ -59,3 +60,32 @@ async def test_server_whose_volume_is_down_gets_a_status_hint():
     async with served_tree(2) as tree, tree.offline("n10"), tree.offline("n11"):
         first = (await tree.vol.health()).commands[0]
         assert (first.line, first.host) == ("volgraph status SPEC", "n1")
+
+
+@pytest.mark.parametrize("in_pool", [False, True])
+@pytest.mark.parametrize(
+    "fields",
+    [
+        pytest.param({"leaves": 2}, id="no-status"),
+        pytest.param({"behind": mirror("pair", misses=1)}, id="count-without-finding"),
+    ],
+)
+def test_volume_is_healthy_only_if_all_replicas_count_as_good(fields, in_pool):
+    east = NodeStatus("east", "protocol/client", "up", behind=mirror("pair"))
+    top = mirror("top", east, NodeStatus("west", "protocol/client", "up", **fields))
+    if in_pool:
+        top = NodeStatus("pool", "cluster/unify", "up", is_pool=True, children=(mirror("small"), top))
+    health = judge(top, SpecWords("t.vol"))
+    assert (health.verdict, [each.code for each in health.findings]) == ("degraded", ["unchecked"])
+
+
+@pytest.mark.anyio
+@pytest.mark.virtual_time
+async def test_server_that_connects_after_the_probe_is_unchecked():
+    async with served_tree(2) as tree:
+        top = tree.vol.graph.top
+        client = top.children[1]
+        async with tree.offline("n10"), tree.offline("n11"):
+            probes = await probe([client])
+        health = judge(status_of(top, {}, probes), SpecWords("t.vol"))
+        assert (health.verdict, findings(health)) == ("degraded", [("unchecked", client.name)])
