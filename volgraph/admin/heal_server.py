@@ -25,7 +25,7 @@ from ..vfs.attr_ops import VolumeAttributes
 from . import pools
 from .encoding import report_as_json
 from .heal import heal
-from .subtrees import PAGE_BYTES, Request, about_volume, unavailable
+from .subtrees import PAGE_BYTES, REPORT_BYTES_MAX, Request, about_volume, unavailable
 
 log = logging.getLogger("volgraph")
 
@@ -38,7 +38,7 @@ JOBS_MAX = 16  # for each served volume
 class Job:
     polled_at: float
     report: ReplyFuture[bytes] = field(factory=ReplyFuture)
-    scope: anyio.CancelScope | None = None
+    scope: anyio.CancelScope = field(factory=anyio.CancelScope)
 
 
 _jobs: WeakKeyDictionary[Translator, dict[tuple[str, str], Job]] = WeakKeyDictionary()
@@ -46,7 +46,7 @@ _jobs: WeakKeyDictionary[Translator, dict[tuple[str, str], Job]] = WeakKeyDictio
 
 
 async def serve_heal(volume: Translator, call: Call) -> Xattrs:
-    """Start or poll a job. Raise EAGAIN while it runs, and EBUSY if too many do."""
+    """Start, poll or end a job. Raise EAGAIN while it runs, and EBUSY if too many do."""
     request = Request.decode(call.asked(HEAL_KEY))
     jobs, key, now = _jobs.setdefault(volume, {}), (call.client, request.job), volume.seams.clock.monotonic()
     job = jobs.get(key)
@@ -56,9 +56,11 @@ async def serve_heal(volume: Translator, call: Call) -> Xattrs:
         job = jobs[key] = Job(now)
         volume.tasks.start_daemon(_run_job(volume, request, job, lambda: jobs.pop(key)))
     job.polled_at = now
+    if request.offset >= REPORT_BYTES_MAX:  # past the end of any report, so there is nothing to wait for
+        job.report.resolve(b"")
     with anyio.move_on_after(POLL_SECONDS):
         page = (await job.report)[request.offset : request.offset + PAGE_BYTES]
-        if len(page) < PAGE_BYTES and job.scope is not None:
+        if len(page) < PAGE_BYTES:
             job.scope.cancel()
         return Xattrs({HEAL_KEY: page})
     raise fail(errno.EAGAIN)
@@ -80,12 +82,12 @@ async def _run_job(volume: Translator, request: Request, job: Job, remove: Calla
 
     clock = volume.seams.clock
     try:
-        async with anyio.create_task_group() as tasks:
-            job.scope = tasks.cancel_scope
-            tasks.start_soon(work)
-            while (left := job.polled_at + ABANDONED_SECONDS - clock.monotonic()) > 0:
-                await clock.sleep(max(left, POLL_SECONDS))
-            tasks.cancel_scope.cancel()
+        with job.scope:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(work)
+                while (left := job.polled_at + ABANDONED_SECONDS - clock.monotonic()) > 0:
+                    await clock.sleep(max(left, POLL_SECONDS))
+                tasks.cancel_scope.cancel()
     finally:
         remove()
 

@@ -6,7 +6,8 @@ the client that started the heal repeats the pass, so the number of heals of a m
 
 The request is a `getxattr` of `HEAL_KEY` on the root, with a `Request` in its xdata. A heal can take hours, so the
 server runs it as a job and replies EAGAIN after two seconds. The client repeats the request until the job is done,
-and then reads the report page by page. A job that is no longer polled is cancelled.
+and then reads the report page by page. Reading past the end of the report ends the job, so a client that is interrupted
+reads at `REPORT_BYTES_MAX`. A job that is no longer polled is cancelled too.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import logging
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 import anyio
@@ -36,6 +38,7 @@ from .health import leaves_of
 log = logging.getLogger("volgraph")
 
 RETRY_SECONDS = 0.01
+END_SECONDS = 1.0
 PAGE_BYTES = 256 * 1024
 REPORT_BYTES_MAX = 1 << 30
 
@@ -142,8 +145,12 @@ async def _heal_behind(client: Translator, remote: Remote, request: Request) -> 
         if served is not None and served.children and request.verify:
             log.warning("the server of %s is too old to compare its replicas on request", client.name)
         return HealReport(pending=[] if served is None else list(unavailable(served)))
+    request = attrs.evolve(request, job=client.seams.new_gfid().text)
     try:
-        return await _fetch_report(client, attrs.evolve(request, job=client.seams.new_gfid().text))
+        return await _fetch_report(client, request)
+    except anyio.get_cancelled_exc_class():
+        client.tasks.start(_end_job(client, request))
+        raise
     except OSError as error:
         return HealReport(failed=[about_volume(f"not healed: {error.strerror}")])
 
@@ -163,12 +170,22 @@ async def _left_out(client: Translator, remote: Remote, request: Request) -> lis
     return [attrs.evolve(about_volume(f"{fact}: {advice}"), code=HealCode.UNSUPPORTED) for fact in facts]
 
 
+async def _read_page(client: Translator, request: Request, offset: int) -> bytes:
+    call = Call().with_xdata({HEAL_KEY: attrs.evolve(request, offset=offset).encode()})
+    return (await client.getxattr(call, ROOT_LOC, HEAL_KEY)).values.get(HEAL_KEY, b"")
+
+
+async def _end_job(client: Translator, request: Request) -> None:
+    """Stop a job early. If this fails, or an older server takes it for a poll, the job expires instead."""
+    with anyio.move_on_after(END_SECONDS), suppress(OSError):
+        await _read_page(client, request, REPORT_BYTES_MAX)
+
+
 async def _fetch_report(client: Translator, request: Request) -> HealReport:
     received = bytearray()
     while len(received) < REPORT_BYTES_MAX:
-        call = Call().with_xdata({HEAL_KEY: attrs.evolve(request, offset=len(received)).encode()})
         try:
-            page = (await client.getxattr(call, ROOT_LOC, HEAL_KEY)).values.get(HEAL_KEY, b"")
+            page = await _read_page(client, request, len(received))
         except BlockingIOError:
             await client.seams.clock.sleep(RETRY_SECONDS)
             continue

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import anyio
+import anyio.lowlevel
 import attrs
 import pytest
 
@@ -165,7 +166,11 @@ def test_a_heal_may_outlast_every_timeout_and_its_report_has_several_pages(monke
     in_a_tree(test)
 
 
-def test_a_server_cancels_a_heal_that_nobody_waits_for() -> None:
+@pytest.mark.parametrize("ends_job", [False, True])
+def test_server_stops_an_interrupted_heal(ends_job: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not ends_job:  # like a client that was killed
+        monkeypatch.setattr(subtrees, "_end_job", lambda *_: anyio.lowlevel.checkpoint())
+
     async def test(tree: Tree) -> None:
         async with tree.without("n01"):
             await tree.vol.write_bytes("/f", bytes(4 << 20))
@@ -174,7 +179,7 @@ def test_a_server_cancels_a_heal_that_nobody_waits_for() -> None:
         inner = tree.site.volumes["n0"]
         assert isinstance(inner, Afr)
         assert inner.crawler.heal_progress is not None
-        await anyio.sleep(2 * heal_server.ABANDONED_SECONDS)
+        await anyio.sleep(0.5 if ends_job else 2 * heal_server.ABANDONED_SECONDS)
         assert inner.crawler.heal_progress is None
 
     in_a_tree(test)
