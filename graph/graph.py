@@ -72,6 +72,10 @@ class BranchTasks(Tasks):
     def closed(self) -> bool:
         return self._stopped or self._whole.closed
 
+    @property
+    def closing(self) -> bool:
+        return self._stopped or self._whole.closing
+
     def start(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
         return self._whole.start(work)
 

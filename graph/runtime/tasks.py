@@ -64,6 +64,11 @@ class Tasks:
         """True once no work can start and all work in progress has been cancelled."""
         return self._closed
 
+    @property
+    def closing(self) -> bool:
+        """True once the graph waits for its work to end. Work that can be resumed later should then stop."""
+        return self._finishing
+
     async def __aenter__(self) -> Tasks:
         self._loop = running_loop()
         self._cancellations = self._count_cancellations()

@@ -18,6 +18,8 @@ from tests.support.status import commands, findings, status
 from tests.support.trash import snapshot
 from volgraph.translators import Memory, Posix, Unify
 from volgraph.translators.cluster.access import Access
+from volgraph.translators.cluster.unify.maintenance.fsck import ConsistencyCheck
+from volgraph.translators.cluster.unify.members import Members
 from volgraph.translators.storage import permissions as acls
 from volgraph.translators.storage.permissions import ACCESS, DEFAULT, AclEntry
 
@@ -301,3 +303,31 @@ async def test_clients_and_checks_work_while_the_backlog_is_replayed():
                 tasks.start_soon(use, number)
         assert await vol.admin.check() == []
         assert [await vol.read_text(f"/kept{number}") for number in range(0, 40, 3)] == [*map(str, range(0, 40, 3))]
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize(("target", "adopts"), [("/moved", True), ("/new/moved", True), ("/d/moved", False)])
+async def test_adoption_covers_a_directory_that_moves_at_any_step(target, is_remote, adopts, monkeypatch, tmp_path):
+    async def step(check):
+        if next(steps) == when:
+            with monkeypatch.context() as patch:
+                if is_remote:  # the checking process does not see the rename
+                    patch.setattr(check.members, "move_logs", {})
+                await vol.mkdir("/new")
+                await vol.rename("/d/e", target)
+
+    monkeypatch.setattr(ConsistencyCheck, "_step", step)
+    monkeypatch.setattr(Members, "is_exclusive", not is_remote)
+    for when in itertools.count():
+        directory(f"{tmp_path}/{when}/b/d/e/sub", file="f")
+        monkeypatch.chdir(tmp_path / str(when))
+        steps = itertools.count()
+        async with volgraph.open(pool("a")) as vol:
+            await vol.makedirs("/d/e/sub")
+        async with volgraph.open(pool()) as vol:
+            await vol.admin.check(adopt=adopts)
+            if next(steps) <= when:
+                break
+            assert os.path.exists(f"n{target}/sub/f") == adopts, when
+            assert findings(await vol.health()) == ([] if adopts else UNFINISHED), when

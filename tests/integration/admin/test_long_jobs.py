@@ -8,6 +8,7 @@ import traceback
 from collections import Counter
 from contextlib import asynccontextmanager
 from functools import partial, wraps
+from unittest.mock import patch
 
 import anyio
 import anyio.lowlevel
@@ -21,6 +22,7 @@ from volgraph.graph import FOPS
 from volgraph.graph.status.tree import node_as_json, node_from_json
 from volgraph.translators import Afr, Distribute, Follow, Memory, Trash, Unify
 from volgraph.translators.cluster.afr.heal import batch
+from volgraph.translators.cluster.unify import backlog
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -138,6 +140,22 @@ async def pool_heal(fill):
 async def pool_check(fill):
     async with filled(pool(MemoryStore()), fill) as vol:
         yield vol, vol.admin.check
+
+
+async def leave_backlog(vol):
+    """Remove the tree while the first disk of a pool is offline."""
+    disk = vol.graph.top.children[0]
+    disk.crash()
+    await vol.rmtree("/top")
+    disk.restart()
+
+
+@job
+async def pool_check_with_backlog(fill):
+    async with filled(pool(MemoryStore(), scheduler="nufa", local="a"), fill) as vol:
+        with patch("volgraph.translators.cluster.unify.unify.replay_backlog"):  # leave the replay to the check
+            await leave_backlog(vol)
+            yield vol, vol.admin.check
 
 
 @job
@@ -289,3 +307,20 @@ async def test_status_counts_the_entries_of_a_running_walk(name):
         tasks.cancel_scope.cancel()
         assert vol.status().scanned == 0
     assert max(counts) >= 12
+
+
+async def test_closing_leaves_a_long_backlog_to_the_next_start(monkeypatch):
+    def top():
+        return Unify("p", [Memory("a", store=a), Memory("b", store=b)], namespace=Memory("n", store=n), scheduler="rr")
+
+    a, b, n = MemoryStore(), MemoryStore(), MemoryStore()
+    monkeypatch.setattr(backlog, "checkpoint", partial(anyio.sleep, 0.1))
+    async with filled(top(), partial(fill_tree, 1, 100)) as vol:
+        await leave_backlog(vol)
+        await anyio.sleep(5)
+        began = anyio.current_time()
+    assert anyio.current_time() - began == pytest.approx(backlog.CLOSING_SECONDS, abs=0.5)
+    async with volgraph.open(top()) as vol:
+        assert await vol.listdir("/") == []
+        await anyio.sleep(60)
+        assert await vol.admin.check(change=False) == []

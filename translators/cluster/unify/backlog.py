@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 import os
 import stat
 import struct
@@ -165,6 +166,9 @@ async def record_filled(members: Members, gfid: Gfid, data_child: Translator, ia
 
 NO_NAME = Loc()
 
+Step = Callable[[], Awaitable[None]]
+"""Called between two entries to let other tasks run. It raises to stop the job."""
+
 ATTEMPTS_MAX = 5
 """Maximum attempts to write an entry. Another client that has just emptied the backlog may remove its directory."""
 
@@ -260,7 +264,9 @@ async def backlog_directory(members: Members) -> Gfid:
     return (await members.namespace.lookup(members.own_call(), BACKLOG_DIR)).iatt.gfid
 
 
-async def read_backlog(members: Members, directory: Gfid, gfid: Gfid | None = None) -> dict[bytes, BacklogEntry]:
+async def read_backlog(
+    members: Members, directory: Gfid, gfid: Gfid | None = None, step: Step = checkpoint
+) -> dict[bytes, BacklogEntry]:
     """Return the backlog entries by file name: all of them, or only those for `gfid`."""
     found: dict[bytes, BacklogEntry] = {}
     try:
@@ -272,7 +278,7 @@ async def read_backlog(members: Members, directory: Gfid, gfid: Gfid | None = No
     for entry in entries:
         if gfid is not None and not entry.name.startswith(gfid.hex().encode()):
             continue
-        await checkpoint()
+        await step()
         call, loc = members.own_call({members.keys.backlog_entry: 0}), Loc(parent=directory, name=entry.name)
         (outcome,) = await fan_out((members.namespace,), Translator.lookup, call, loc)
         if outcome.errno not in ABSENT:
@@ -410,9 +416,27 @@ log = logging.getLogger("volgraph.unify")
 
 TICK_NS = 20_000_000
 """The timestamps of two files on one machine may be out of order by this much."""
+CLOSING_SECONDS = 2.0
+"""How long a replay may delay the closing of the graph. The next start or heal replays the rest."""
 
 
-async def replay_backlog(members: Members) -> int:
+def _until_closing(members: Members) -> Step:
+    """Return a step that raises ENOTCONN once the graph has been closing for `CLOSING_SECONDS`."""
+    deadline = math.inf
+
+    async def step() -> None:
+        nonlocal deadline
+        if members.tasks.closing:
+            now = members.clock.monotonic()
+            deadline = min(deadline, now + CLOSING_SECONDS)
+            if now >= deadline:
+                raise fail(errno.ENOTCONN, "the graph is closing")
+        await checkpoint()
+
+    return step
+
+
+async def replay_backlog(members: Members, step: Step | None = None) -> int:
     """Replay the backlog of every online child. Return the number of entries that remain.
 
     This takes several passes: a directory can be removed only after the files in it, and a file can be moved into a
@@ -422,8 +446,9 @@ async def replay_backlog(members: Members) -> int:
         directory = await backlog_directory(members)
     except FileNotFoundError:
         return 0
+    step = step or _until_closing(members)
     before, last = -1, False
-    while backlog := await read_backlog(members, directory):
+    while backlog := await read_backlog(members, directory, step=step):
         if last:
             break
         last, before = len(backlog) == before, len(backlog)
@@ -437,7 +462,7 @@ async def replay_backlog(members: Members) -> int:
         for gfid, names in _by_object(backlog).items():
             if gfid not in due:
                 continue
-            await checkpoint()
+            await step()
             try:
                 await _replay_object(members, directory, gfid, {name: backlog[name] for name in names})
             except OSError as error:

@@ -570,6 +570,8 @@ async def _move(
         with suppress(OSError):
             await finish(members, source.gfid, intent)
         raise
+    for moves in members.move_logs.values() if source.is_dir else ():
+        moves[source.gfid] = new
     outcomes = await fan_out(renaming, Translator.rename, call, old, new)
     if any(each.ok for each in outcomes) if source.is_dir else target is not None:
         # Like an offline disk, a full one applies the rename later. So does one that has returned and still lacks the

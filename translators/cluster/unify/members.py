@@ -207,6 +207,8 @@ class Members:
         self.unadopted: frozenset[str] = frozenset()
         """The disks that have joined with files, by the first `SHORT_ID` digits of their ids."""
         self.walks = WalkCounter()
+        self.move_logs: dict[object, dict[Gfid, Loc]] = {}
+        """For each running check, the new location of every directory that this client has renamed meanwhile."""
         self.quarantined: dict[str, Quarantine] = {}
         """The reason for each quarantine, by child name. A quarantined child is up but not used."""
         self.readers: dict[Translator, Translator] = {}

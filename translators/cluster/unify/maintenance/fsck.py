@@ -82,6 +82,8 @@ FOUND_ONCE = ("adopted", "empty")
 """The kinds of findings that a repeated walk would not produce again."""
 Spares = Callable[[Gfid, Loc], Awaitable[Mapping[str, Iatt]]]
 """Returns the replicas that a mirror above has of a lost file, keyed by the xattrs that would blame them."""
+Visit = Callable[[Gfid, bytes], Awaitable[list[tuple[Gfid, bytes]]]]
+"""Visits a directory, given by gfid and path, and returns its subdirectories."""
 
 NOT_MOVED = "the disk still has it under its old name; if the disk is full, free some space on it"
 
@@ -130,15 +132,21 @@ class ConsistencyCheck:
     """An adoption was unfinished when the check began."""
     _unadopted: frozenset[str] = frozenset()
     """`Members.unadopted` when the walk began."""
+    _visited: dict[Gfid, bytes] = field(factory=dict)
+    """The path of each directory that the walk has reached. Kept only during an adoption."""
+    _moved: dict[Gfid, Loc] = field(factory=dict)
+    """The directories that may have been renamed during the walk, with their new locations."""
     _is_stopped: bool = False
 
     async def run(self) -> list[Finding]:
         """Run the check in a task of the graph. If the caller is cancelled, it stops after the current entry."""
         with self.members.walks.counting():
+            self.members.move_logs[id(self)] = self._moved
             try:
                 return await self.members.tasks.start(self._run())
             finally:
                 self._is_stopped = True
+                del self.members.move_logs[id(self)]
 
     async def _step(self) -> None:
         """Let other tasks run between two entries. Clients may then have changed anything that was listed."""
@@ -161,7 +169,7 @@ class ConsistencyCheck:
             await self._begin_adoption(is_new)
         self._unadopted = members.unadopted
         if self.change:
-            await replay_backlog(members)
+            await replay_backlog(members, self._step)
             with suppress(OSError):  # a migration is running
                 async with sole_migration(members):
                     await clear_staging(members)
@@ -172,7 +180,7 @@ class ConsistencyCheck:
             await self._walk(self._adopt_directories)
         await self._compare_all()
         if self.change:
-            await replay_backlog(members)  # directories that were missing exist now
+            await replay_backlog(members, self._step)  # directories that were missing exist now
         await self._fix_missing_files()
         await self._adopt_extra_links()
         await self._update_status_flags()
@@ -184,15 +192,59 @@ class ConsistencyCheck:
             await free_nameless(members, self._step)
         return self.found
 
-    async def _walk(self, visit: Callable[[Gfid, bytes], Awaitable[list[tuple[Gfid, bytes]]]]) -> None:
+    async def _walk(self, visit: Visit) -> None:
         """Visit all directories, parents first."""
         self.found = [each for each in self.found if each.kind in FOUND_ONCE]
         self._missing, self._elsewhere, self._too_few = {}, {}, 0
         self._misplaced = MisplacedDirectories(self.members)
-        todo = [(ROOT_GFID, b"/")]
+        self._visited = {}
+        await self._descend(visit, [(ROOT_GFID, b"/")])
+
+    async def _descend(self, visit: Visit, todo: list[tuple[Gfid, bytes]]) -> None:
         while todo:
             await self._step()
-            todo += await visit(*todo.pop())
+            directory, path = todo.pop()
+            if directory not in self._visited:
+                if self.adopt or self._resumes:
+                    self._visited[directory] = path
+                todo += await visit(directory, path)
+
+    async def _compare_moved(self) -> None:
+        """Compare the directories that the walk missed, because clients moved them to where it had already been.
+
+        A busy volume always has new directories, so the last pass fails the check only if it still has findings.
+        """
+        for _ in range(WALKS_MAX):
+            reported = len(self.found)
+            if not self.members.is_exclusive:
+                await self._find_moved()
+            missed = [
+                (gfid, _inside(self._visited.get(loc.parent, b"/..."), loc.name))
+                for gfid, loc in self._moved.items()
+                if gfid not in self._visited
+            ]
+            if not missed:
+                return
+            await self._descend(self._compare, missed)
+        if len(self.found) > reported:
+            self._report("failed", self.below, note="not fully checked: clients keep moving directories")
+
+    async def _find_moved(self) -> None:
+        """List the visited directories of the namespace again, as other clients do not report their renames."""
+        members = self.members
+        for directory, path in self._visited.items():
+            await self._step()
+            try:
+                entries = await entries_of(members.namespace, members.own_call(), directory, True)
+            except OSError as error:
+                if error.errno not in ABSENT:
+                    self._report("failed", path, note=str(error))
+                continue
+            count_entries(len(entries))
+            for entry in entries:
+                loc, gfid = Loc(parent=directory, name=entry.name), _gfid(entry) or entry.gfid or NULL_GFID
+                if entry.kind == DIRECTORY and gfid != NULL_GFID and gfid not in self._visited and not is_hidden(loc):
+                    self._moved[gfid] = loc
 
     async def _compare_all(self) -> None:
         def failed(path: bytes, child: Translator, error: OSError) -> None:
@@ -201,6 +253,8 @@ class ConsistencyCheck:
         for _ in range(WALKS_MAX):
             decided = len(self._decided)
             await self._walk(self._compare)
+            if self.change and (self.adopt or self._resumes):
+                await self._compare_moved()
             if self.change and (self._missing or self._misplaced.wanted):
                 await self._scan_lost_and_found()
             if not (self.change and await self._misplaced.move(failed)) and len(self._decided) == decided:
