@@ -118,13 +118,14 @@ class Subtrees:
     async def _record_leaves(self, remotes: Mapping[Translator, Remote]) -> None:
         """Have each mirror store the number of replicas behind its servers, which cannot report it when offline."""
         for node, mirror in mirrors_in(self.graph.nodes).items():
-            counts = dict[str, int]()
+            counts, all_active = dict[str, int](), True
             for client in filter(remotes.__contains__, children_first(node) if node.state is State.UP else ()):
                 if remotes[client].server_heals is False:
                     counts[client.name] = 1
                 elif (served := await status_behind(client)) is not None:
                     counts[client.name] = leaves_of(served)
-            if counts:
+                    all_active &= all(each.is_active for each in with_served(served))
+            if counts and all_active:  # otherwise the write itself would leave a pending heal behind a server
                 await mirror.record_leaves(counts)
 
     def add_to(self, report: HealReport) -> None:
