@@ -157,9 +157,13 @@ The brick sets it when it first finds the directory at its new location.
 MOVED_BY_FSCK = -1
 """The value of `MOVED_OUT_OF_BAND_KEY` if fsck moved the directory to `lost+found`. Any other location is preferred."""
 
-UNADOPTED_KEY = "volgraph.unadopted"
-"""In the xdata of a `readdirp`: describe each entry that has no gfid, and so no iatt, under this key in its xdata."""
-UNADOPTED = Struct(">QQqI")
+NAMESAKES_KEY = "volgraph.namesakes"
+"""In the xdata of a `lookup` with `gfid-req`: the files that have that gfid on other replicas, each as a `NAMESAKE`.
+
+The brick refuses the gfid with ENODATA if these files and its own differ in size or mtime, and one has several links.
+Healing one from another in place would change the contents under its other names too.
+"""
+NAMESAKE = Struct(">QQqI")
 """The link count, the size, and the mtime in seconds and nanoseconds."""
 
 NAMELESS_KEY = "volgraph.nameless"

@@ -2,9 +2,6 @@
 
 A merged directory receives the entries of every tree. Files that only their directory kept private would be exposed by
 a more open directory of the same name, so such directories are restricted before anything is copied.
-
-A mirror gives files of the same name one gfid, and then heals one from the other in place. That would also overwrite
-the other names of a hard-linked file, so such files get separate gfids first.
 """
 
 from __future__ import annotations
@@ -14,15 +11,14 @@ import logging
 import os
 import stat
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from itertools import permutations
 
-from volgraph.graph import ROOT_GFID, Call, Entry, Gfid, Loc, NewAttributes, Translator
+from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, NewAttributes, Translator
 from volgraph.graph.helpers import NO_FILES, entries_of
-from volgraph.graph.replies import DIRECTORY, FILE
+from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import Remedy, refusal
-from volgraph.graph.xdata import UNADOPTED, UNADOPTED_KEY
 
 from .access import GROUP_AND_OTHERS, Access
 
@@ -55,7 +51,7 @@ async def prepare_merge(
     volume: Translator | None = None,
     progress: Callable[[str], None] = lambda path: None,
 ) -> None:
-    """Reduce the modes of same-named directories to what all of them grant, and separate hard-linked namesakes.
+    """Reduce the modes of same-named directories to what all of them grant.
 
     `volume` is a replica of the volume that the trees join. It has users, so it is never restricted. Raise EPERM, with
     no mode changed, if that would be necessary, or if owners or ACLs make one directory more open than another.
@@ -79,10 +75,7 @@ async def prepare_merge(
 async def _common_directories(
     nodes: Sequence[Translator], call: Call
 ) -> AsyncIterator[tuple[str, dict[Translator, Gfid]]]:
-    """Yield each path that is a directory on several nodes.
-
-    A directory without a gfid gets that of its namesakes, and a file that `_must_stay_separate` gets its own.
-    """
+    """Yield each path that is a directory on several nodes. One without a gfid gets that of its namesakes."""
     todo = [("/", dict.fromkeys(nodes, ROOT_GFID))]
     while todo:
         await checkpoint()
@@ -91,34 +84,15 @@ async def _common_directories(
             continue
         yield path, gfids
         places = defaultdict[bytes, dict[Translator, Loc]](dict)
-        files = defaultdict[bytes, dict[Translator, Entry]](dict)
         skipped = NO_FILES if path == "/" else (b".", b"..")
         for node, gfid in gfids.items():
-            for entry in await entries_of(node, call.with_xdata({UNADOPTED_KEY: 1}), gfid, attributes=True):
+            for entry in await entries_of(node, call, gfid, attributes=True):
                 if entry.kind == DIRECTORY and entry.name not in skipped:
                     places[entry.name][node] = Loc(parent=gfid, name=entry.name)
-                elif entry.kind == FILE:
-                    files[entry.name][node] = entry
-        for name, entries in files.items():
-            for node in entries if _must_stay_separate(entries.values()) else ():
-                await checkpoint()
-                await _gfids_at({node: Loc(parent=gfids[node], name=name)}, call)
         for name, locs in places.items():
             if len(locs) > 1:
                 await checkpoint()
                 todo.append((os.path.join(path, os.fsdecode(name)), await _gfids_at(locs, call)))
-
-
-def _must_stay_separate(namesakes: Iterable[Entry]) -> bool:
-    """Return whether the files differ in size or mtime, and one of them has other names."""
-    stats = []
-    for entry in namesakes:
-        packed = (entry.xdata or {}).get(UNADOPTED_KEY)
-        if entry.iatt is not None:
-            stats.append((entry.iatt.nlink, entry.iatt.size, *divmod(entry.iatt.mtime_ns, 10**9)))
-        elif isinstance(packed, (bytes, memoryview)) and len(packed) == UNADOPTED.size:
-            stats.append(UNADOPTED.unpack(packed))
-    return any(nlink > 1 for nlink, *_ in stats) and len({each[1:] for each in stats}) > 1
 
 
 async def _gfids_at(locs: Mapping[Translator, Loc], call: Call) -> dict[Translator, Gfid]:

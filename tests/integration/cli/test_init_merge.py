@@ -54,6 +54,23 @@ def accept():
     return command("accept", "m.vol", "gone")
 
 
+def handwrite():
+    """Write the spec of a mirror of `a` and `b`, without any of the checks of `init`."""
+    bricks = "".join(f"volume {n}\n type storage/posix\n option directory {n}\nend-volume\n" for n in "ab")
+    Path("m.vol").write_text(f"{bricks}volume m\n type cluster/afr\n subvolumes a b\nend-volume\n")
+
+
+def scrub():
+    handwrite()
+    return command("scrub", "m.vol")
+
+
+def read_then_scrub():
+    handwrite()
+    command("cat", "m.vol:/d/log")
+    return command("scrub", "m.vol")
+
+
 def merge_tree():
     return command("init", "--merge", "--tree", "m.vol", "a", "c", "d", "b")
 
@@ -81,7 +98,7 @@ def test_newer_prefix_of_a_large_file_survives_a_lookup():
     assert set(map(len, versions())) == {len(text), len(text) + 3}
 
 
-@pytest.mark.parametrize("how", [merge, merge_tree, accept, join])
+@pytest.mark.parametrize("how", [merge, merge_tree, accept, join, scrub, read_then_scrub])
 @pytest.mark.parametrize(("old", "new"), ["ab", "ba"])
 @pytest.mark.parametrize("text", ["one two", "other"])
 def test_newer_namesake_leaves_other_hard_links_unchanged(how, old, new, text):
@@ -97,7 +114,7 @@ def test_newer_namesake_leaves_other_hard_links_unchanged(how, old, new, text):
     assert text in versions()
 
 
-@pytest.mark.parametrize("how", [merge, accept])
+@pytest.mark.parametrize("how", [merge, accept, scrub])
 @pytest.mark.parametrize("mtime", [1e9, 2e9])
 def test_equal_hard_links_merge_without_conflict(how, mtime):
     for member, time in (("a", 1e9), ("b", mtime)):
@@ -128,8 +145,8 @@ def test_files_that_differ_beyond_the_shortest_copy_conflict(longest):
     assert versions() >= {"one 2", longest}
 
 
-@pytest.mark.parametrize(("how", "members"), [(merge, "ab"), (merge_tree, "abcd")])
-@pytest.mark.parametrize(("private", "path"), [("a", "."), ("b", "."), ("b", "d/e")])
+@pytest.mark.parametrize(("how", "members"), [(merge, "ab"), (scrub, "ab"), (merge_tree, "abcd")])
+@pytest.mark.parametrize(("private", "path"), [("a", "."), ("b", "."), ("b", "d"), ("b", "d/e")])
 def test_merged_directory_gets_the_stricter_mode(how, members, private, path):
     for member in "ab":
         fill(member, {f"d/e/{member}": "text"})
@@ -190,6 +207,47 @@ def test_directories_of_different_users_are_merged_only_once_they_match(how, pat
     for member in "ab":
         assert files_in(member).keys() == {"d/a", "d/b"}
         assert acl.ACCESS in os.listxattr(f"{member}/{path}") or os.stat(f"{member}/{path}").st_uid == 77
+
+
+@pytest.mark.parametrize("path", [".", "d", "d/e"])
+def test_heal_after_a_lookup_restricts_the_whole_path(path):
+    for member in "ab":
+        fill(member, {f"d/e/{member}": "text"})
+    Path("b", path).chmod(0o700)
+    handwrite()
+
+    succeeds("cat", "m.vol:/d/e/b")
+    succeeds("heal", "m.vol")
+    assert ("d/e/b" in files_in("a"), mode_of(f"a/{path}")) == (True, 0o700)
+
+
+@pytest.mark.parametrize("path", ["", "d"])
+@pytest.mark.parametrize("change", [set_acl, pytest.param(set_owner, marks=as_root)])
+def test_heal_copies_between_directories_of_different_users_only_after_resolve(path, change):
+    for member in "ab":
+        fill(member, {f"d/{member}": "text"})
+    Path("b", path).chmod(0o750)
+    change(f"b/{path}")
+
+    done = scrub()
+    assert (done.returncode, "conflict" in done.stdout) == (1, True), done.stdout + done.stderr
+    assert files_in("a") == {"d/a": "text"}
+    assert "good replicas: 1 of 2" in command("status", "m.vol").stdout
+
+    succeeds("resolve", f"m.vol:/{path}", "source=b")
+    succeeds("heal", "m.vol")
+    assert (files_in("a").keys(), mode_of(f"a/{path}")) == ({"d/a", "d/b"}, 0o750)
+
+
+@pytest.mark.parametrize("change", [os.stat, set_acl, pytest.param(set_owner, marks=as_root)])
+def test_heal_restricts_and_fills_an_empty_replica(change):
+    fill("a", {"d/secret": "text"})
+    os.chmod("a", 0o750)
+    change("a")
+    os.mkdir("b", 0o755)
+
+    assert scrub().returncode == 0
+    assert (files_in("b"), mode_of("b")) == ({"d/secret": "text"}, 0o750)
 
 
 def test_join_neither_exposes_a_private_disk_nor_restricts_the_volume():

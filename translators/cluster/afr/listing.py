@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import errno
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
-from volgraph.graph import Call, Entry, Gfid, Iatt, Loc, Translator
+from volgraph.graph import Call, Entry, Gfid, Iatt, Loc, LookedUp, Outcome, Translator, fan_out
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.helpers import entries_of as entries_of
 from volgraph.graph.runtime.seams import Clock
+from volgraph.graph.xdata import NAMESAKE, NAMESAKES_KEY
 from volgraph.translators.common.cluster import cut
 
 from .replicas import Replicas
@@ -88,6 +89,30 @@ async def attributes_of(child: Translator, call: Call, loc: Loc) -> Iatt | None:
         if error.errno == errno.ENODATA:
             return None
         raise
+
+
+def offering_gfid(call: Call, gfid: Gfid, namesakes: Iterable[Iatt]) -> Call:
+    """Return the call for a lookup that assigns `gfid`, given the objects that other replicas have at the name."""
+    files = [iatt for iatt in namesakes if iatt.is_file and iatt.gfid == gfid]
+    packed = b"".join(NAMESAKE.pack(iatt.nlink, iatt.size, *divmod(iatt.mtime_ns, 10**9)) for iatt in files)
+    if isinstance(from_above := call.asked(NAMESAKES_KEY), (bytes, memoryview)):
+        packed += from_above
+    return call.with_xdata({"gfid-req": gfid, NAMESAKES_KEY: packed} if packed else {"gfid-req": gfid})
+
+
+async def offer_gfid(
+    call: Call, loc: Loc, gfid: Gfid, outcomes: Iterable[Outcome[LookedUp]]
+) -> list[Outcome[LookedUp]]:
+    """Offer `gfid` to each child whose lookup found an object without one, and return the updated outcomes.
+
+    The children take turns, so that each can compare its file with those that already have the gfid.
+    """
+    updated = list(outcomes)
+    for index, outcome in enumerate(updated):
+        if outcome.errno == errno.ENODATA:
+            offering = offering_gfid(call, gfid, [each.value.iatt for each in updated if each.value is not None])
+            (updated[index],) = await fan_out([outcome.child], Translator.lookup, offering, loc)
+    return updated
 
 
 # --- listing cache ----------------------------------------------------------------------------------------------------

@@ -200,9 +200,18 @@ class ConflictScan:
                 directories = {child: iatt.gfid for child, iatt in copies.items() if iatt.is_dir}
                 if directories:
                     todo.append((below, directories))
-        for gfid in set(self.undecided).difference(self.marked, self.conflicts):
+        for gfid in set(self.undecided).difference(self.conflicts):
+            if gfid in self.marked and not await self._lacks_only_entries(gfid):
+                continue
             if conflict := await attribute_conflict(self.afr, gfid):
                 self.conflicts[gfid] = [conflict]
+
+    async def _lacks_only_entries(self, gfid: Gfid) -> bool:
+        """Return whether this is a directory without metadata counters. Its entries may be waiting for a resolution."""
+        afr, keys = self.afr, self.afr.replicas.keys
+        copies = copies_of(keys, await look(afr, afr.replicas.own_call(), Loc(gfid))).values()
+        is_marked = any(counters[Kind.METADATA] for copy in copies for counters in copy.record.marks(keys).values())
+        return not is_marked and not afr.unclean.children and all(copy.iatt.is_dir for copy in copies)
 
     def _note(self, gfid: Gfid, path: bytes, conflict: Conflict) -> None:
         self.paths.setdefault(gfid, path)

@@ -32,7 +32,7 @@ from volgraph.volspec.errors import printable
 
 from ..changelog import CONTENTS, Kind, Update
 from ..journal import blame_contents, forget, keeps_journal, merged_journal
-from ..listing import COPYING, GLUSTERFS_OWN, PARKED_PREFIX, attributes_of, entries_of, inside
+from ..listing import COPYING, GLUSTERFS_OWN, PARKED_PREFIX, attributes_of, entries_of, inside, offering_gfid
 from ..quorum import conflict, contents_of, taking_part
 from ..read.inspection import ABSENT, copies_of, look, may_be_newer
 from ..read.lookup import is_abandoned
@@ -65,6 +65,7 @@ from .compare import compare_bytes
 from .conflict_copies import give_own_gfid, has_more_blocks, record_conflict_copies, save_entry_as_conflict
 from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, Run, SplitBrain, lacking
 from .entry_actions import EntryActions
+from .exposure import WouldExpose, awaiting_attributes, restrict_path
 from .renames import (
     forget_removed_directories,
     forget_tree,
@@ -326,7 +327,7 @@ class Adoption:
 
         1. If the up-to-date replicas have one object there, an object of the same type becomes a copy of it.
         2. If they have none or several, the objects of one type become a single new object.
-        3. An object of another type becomes a separate new object.
+        3. An object of another type becomes a separate new object. So does a different file, if either has hard links.
         """
         entry = self.judge.entry(name)
         known = {iatt.gfid: iatt.kind >> 12 for child, iatt in holding.items() if not entry.is_outdated(child)}
@@ -344,10 +345,11 @@ class Adoption:
             if alike and holders and own_kind == FILE:
                 self.healing.afr.replicas.saved_anew.add(shared)
                 self.healing.afr.replicas.ask_again(shared)
-            iatt = await self._request_gfid(child, name, shared if alike else self._new_gfid())
+            namesakes = () if pre_images else holding.values()  # a missed change explains a difference
+            iatt = await self._request_gfid(child, name, shared if alike else self._new_gfid(), namesakes)
             if iatt is not None and await self._is_one_of(child, iatt, pre_images):
                 await self.healing.journal_heal_targets(shared, holders, [child])
-            if iatt is None:  # the replica has that gfid under another name: moved or copied out of band
+            if iatt is None:  # moved, copied or hard-linked out of band
                 iatt = await self._request_gfid(child, name, self._new_gfid())
             if iatt is not None:
                 holding[child] = iatt
@@ -380,12 +382,13 @@ class Adoption:
     def _new_gfid(self) -> Gfid:
         return self.healing.afr.seams.new_gfid()
 
-    async def _request_gfid(self, child: int, name: bytes, gfid: Gfid) -> Iatt | None:
+    async def _request_gfid(self, child: int, name: bytes, gfid: Gfid, namesakes: Iterable[Iatt] = ()) -> Iatt | None:
         """Ask a brick to assign this gfid to the object at a name.
 
-        Return None if the brick refuses because another object has the gfid, or if the entry was removed out of band.
+        Return None if the entry was removed out of band, or if the brick refuses: another object has the gfid, or the
+        file must stay separate from its `namesakes`.
         """
-        asking = self.healing.call.with_xdata({"gfid-req": gfid})
+        asking = offering_gfid(self.healing.call, gfid, namesakes)
         try:
             with self._noting_unusable(name, child):
                 return (await self.healing.child(child).lookup(asking, Loc(parent=self.healing.gfid, name=name))).iatt
@@ -438,6 +441,8 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
         raise SplitBrain(*entries.split)
     if entries.problems:
         reason = "; ".join(entries.problems[:PROBLEMS_IN_MESSAGE])
+        if entries.would_expose:
+            raise on_replicas(WouldExpose(reason), entries.errors)
         raise on_replicas((HealDeferred if entries.met_errors else HealBlocked)(reason), entries.errors)
     if entries.damaged:
         healing.damaged_names = await entries.damage()
@@ -498,6 +503,8 @@ class DirectoryHeal:
     """The replica and errno behind each of the `problems` that has one."""
     met_errors: bool = field(init=False, default=False)
     """True if some of the `problems` are not merely waits for other directories."""
+    would_expose: bool = field(init=False, default=False)
+    """True if one of the `problems` is a conflict of permissions."""
     split: list[Conflict] = field(init=False, factory=list)
     """The entries in split-brain, which the operator has to resolve."""
     undecided: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
@@ -657,6 +664,7 @@ class DirectoryHeal:
 
         Small files are created with their contents by the first of the `batches` that accepts them.
         """
+        await self._protect_private_entries()
         await self._keep_chosen_trees()
         for name in sorted(self.holders):
             if self.healing.misplaced or self.plans[name].losers:
@@ -677,6 +685,24 @@ class DirectoryHeal:
                 self._leave(place.name, child)
             elif place.parent == self.healing.gfid:
                 self.problems.append(f"{_text(place.name)}: {MOVED_ELSEWHERE}")
+
+    async def _protect_private_entries(self) -> None:
+        """Restrict the replicas that are about to receive out-of-band entries, or else leave those entries pending."""
+        healing, names_on = self.healing, defaultdict[int, list[bytes]](list)
+        current = set(healing.members) - awaiting_attributes(healing)
+        for name, plan in self.winners.items():
+            if not all(self.judge.entry(name).has_missed(child) for child in current - plan.holders):
+                for holder in self.holders[name]:
+                    names_on[holder].append(name)
+        for holder, names in sorted(names_on.items()):
+            if not (reason := await restrict_path(healing, holder)):
+                continue
+            self.problems.append(reason)
+            self.would_expose = True
+            if await keeps_journal(healing.child(holder), healing.call):
+                await healing.blame(Kind.ENTRY, [holder], sorted(current - {holder}), {names[0]: LACKED})
+            for name in self.plans.keys() & names:
+                del self.holders[name], self.plans[name]
 
     async def _fill_missing_names(self) -> None:
         """Give each replica the entries that it lacks.

@@ -17,6 +17,7 @@ from ..scan import TreeSearch
 from .context import Damaged, HealContext, HealDeferred, Result, Run, lacking
 from .data import heal_data, heal_metadata
 from .entry import heal_entries, note_damage
+from .exposure import WouldExpose
 from .pending import is_local
 from .replica_count import agree_on_arbiters
 from .resync import heal_nested_split_brain
@@ -27,7 +28,15 @@ HEALERS = {Kind.DATA: heal_data, Kind.METADATA: heal_metadata, Kind.ENTRY: heal_
 async def heal_object(healing: HealContext, found: Callable[[Gfid], None]) -> Result:
     """Heal one object (see `_heal`). If a replica reports it as damaged, journal that and finally raise Damaged."""
     try:
-        result = await _heal(healing, found)
+        try:
+            result = await _heal(healing, found)
+        except WouldExpose:  # report or resolve the conflict of permissions first
+            healing.request_comparison(healing.gfid)
+            async with healing.locked(Kind.METADATA, settle=True):
+                if Kind.METADATA not in healing.run.kinds or not await heal_metadata(healing, found):
+                    raise
+            await healing.reload()
+            result = await _heal(healing, found)
     except Damaged:
         await note_damage(healing)
         raise

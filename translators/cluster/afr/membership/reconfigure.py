@@ -33,7 +33,7 @@ from ..changelog import CONTENTS, Changelog, Kind, Update, clear
 from ..heal.compare import compare_bytes
 from ..heal.lost_files import reports_loss
 from ..journal import blame_contents, forget
-from ..listing import GLUSTERFS_OWN
+from ..listing import GLUSTERFS_OWN, offer_gfid
 from ..locks.held import held
 from ..locks.internal import InodeLock
 from ..quorum import contents_of, naming_full_replica
@@ -508,7 +508,7 @@ async def _with_gfid(afr: ReplicaSet, witnesses: Collection[int], loc: Loc) -> I
     known = {outcome.value.iatt.gfid for outcome in outcomes if outcome.value is not None}
     if len(known) <= 1 and any(outcome.errno == errno.ENODATA for outcome in outcomes):
         wanted = next(iter(known)) if known else afr.seams.new_gfid()
-        outcomes = await fan_out(nodes, Translator.lookup, call.with_xdata({"gfid-req": wanted}), loc)
+        outcomes = await offer_gfid(call, loc, wanted, outcomes)
     return next((outcome.value.iatt for outcome in outcomes if outcome.value is not None), None)
 
 

@@ -38,7 +38,7 @@ from volgraph.translators.common.missed_changes import LACKED, UNKNOWN
 
 from ..changelog import Kind, highest, is_dirty_key, without_own
 from ..journal import LACKING, blame_contents, blame_missing_entries, merged_journal, missed_nothing_at, pre_images_at
-from ..listing import GLUSTERFS_OWN, list_directory
+from ..listing import GLUSTERFS_OWN, list_directory, offer_gfid
 from ..locks.held import held
 from ..locks.internal import EntryLock, InodeLock, Lock
 from ..quorum import Copy, combined_error, conflict, contents_of, later_than_accusers, readable, with_agreed_drift
@@ -134,7 +134,7 @@ async def assign_gfid(
                 is_old = child in afr.replicas.resyncing and len(known) == 1
                 if is_old or any(copy.record.pending[child][Kind.DATA] for copy in blaming.values()):
                     await blame_contents(afr, own, Gfid(wanted), child, blaming)
-            outcomes = await look(afr, call, loc, {**(asked or {}), "gfid-req": wanted})
+            outcomes = dict(zip(outcomes, await offer_gfid(call, loc, Gfid(wanted), outcomes.values()), strict=True))
             found = [outcome.value.iatt for outcome in outcomes.values() if outcome.value is not None]
             if not found and (unusable := [each for each in outcomes.values() if each.errno in UNUSABLE]):
                 raise fail(unusable[0].errno, loc.name)
@@ -150,7 +150,7 @@ async def assign_gfid(
 
 
 async def _settle_backup(afr: ReplicaSet, loc: Loc, file: Iatt, child: int) -> None:
-    """Handle a child that has the old file under another name, as an editor's backup.
+    """Handle a child that has the old file under another name, as an editor's backup, or a hard-linked namesake.
 
     A caller must neither read the old file in place of the new one, nor write to the backup. Raises EIO if the backup
     is large, since that takes a separate heal.

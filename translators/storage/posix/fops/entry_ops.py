@@ -39,7 +39,7 @@ from volgraph.graph.features import (
     resolve_by_lookups,
     unresolved,
 )
-from volgraph.graph.xdata import CONTENTS_KEY, NAMELESS_KEY, PRE_IMAGE_KEY
+from volgraph.graph.xdata import CONTENTS_KEY, NAMELESS_KEY, NAMESAKE, NAMESAKES_KEY, PRE_IMAGE_KEY
 from volgraph.translators.common.missed_changes import refuse_others
 from volgraph.translators.storage.base import (
     RESERVED_IN_ROOT,
@@ -120,7 +120,7 @@ class EntryFops:
             return self.xdata.about(call, iatt, at, place)
 
     def _adopted(self, call: Call, found: Found, parent: Gfid) -> bool:
-        if call.asked("gfid-req") is None:
+        if call.asked("gfid-req") is None or _must_stay_separate(call, found):
             return False
         return self.node.brick.adopt(found, parent, requested_gfid(call))
 
@@ -570,3 +570,14 @@ class PathResolver:
 def _are_counter_keys(keys: frozenset[str]) -> bool:
     """Return whether all keys are literal afr xattr names. Any other key needs the checks of a lookup."""
     return all(key.startswith(AFR_PREFIX) and key.isprintable() and not is_pattern(key) for key in keys)
+
+
+def _must_stay_separate(call: Call, found: Found) -> bool:
+    """Return whether a file must not share the gfid of its namesakes on other replicas (see `NAMESAKES_KEY`)."""
+    packed, st = call.asked(NAMESAKES_KEY), found.st
+    if packed is None or not found.is_file:
+        return False
+    if not isinstance(packed, (bytes, memoryview)) or len(packed) % NAMESAKE.size:
+        raise fail(errno.EINVAL, NAMESAKES_KEY)
+    files = [(st.st_nlink, st.st_size, *divmod(st.st_mtime_ns, 10**9)), *NAMESAKE.iter_unpack(packed)]
+    return any(nlink > 1 for nlink, *_ in files) and len({each[1:] for each in files}) > 1

@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from volgraph.graph import NULL_GFID, ROOT_GFID, Acknowledged, Call, Entries, Entry, Fd, Loc, ReadyReply, fail
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import DAMAGED, UNUSABLE
-from volgraph.graph.xdata import UNADOPTED, UNADOPTED_KEY
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 from volgraph.translators.storage.changelog import INDEX_OF_GFID
 
@@ -168,8 +167,7 @@ class ListingFops:
         if call.internal and access_checks.is_closed_to_healers(self.node.brick, found):
             return Entry(name, number, kind)
         if found.gfid == NULL_GFID:
-            packed = UNADOPTED.pack(found.st.st_nlink, found.st.st_size, *divmod(found.st.st_mtime_ns, 10**9))
-            return Entry(name, number, kind, xdata={UNADOPTED_KEY: packed} if call.asked(UNADOPTED_KEY) else None)
+            return Entry(name, number, kind)
         iatt = found.iatt
         answers = self.xdata.about(call, iatt, found.where, (slot.gfid, name)) if call.xdata else None
         return Entry(name, number, kind, found.gfid, iatt, answers)
