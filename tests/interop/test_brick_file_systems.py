@@ -442,7 +442,7 @@ class NoFallocate(Translator):
 def test_full_disk_leaves_every_encrypted_block_readable(kind: str, layer: type[Translator], tmp_path: Path) -> None:
     Path("key").touch(0o600)
     Path("key").write_text("5a" * 32)
-    brick, data = Posix("a", directory=tmp_path / "a"), os.urandom(100_000)
+    brick, data = Posix("a", directory=tmp_path / "a", reserve="0"), os.urandom(100_000)
     top = Cipher("cipher", [layer("layer", [brick])], key_file=tmp_path / "key")
     with file_system("a", kind), volgraph.open_sync(top) as vol, vol.open("/image", "w+b") as file:
         file.truncate(200 * len(data))

@@ -69,7 +69,8 @@ async def test_rclone_reads_the_files_and_a_restore_equals_the_volume(server, pr
         await volume.mkdir("/was-file")
         await volume.write_bytes("/was-file/f", b"in a directory now")
         await heal(volume)
-        assert not (await volume.heal()).items
+        # SeaweedFS refuses the key of an emptied directory for a while, so that file may get it only now.
+        assert {bytes(item.path) for item in (await volume.heal()).items} <= {b"/old/was-directory"}
         expected = await tree_of(volume)
 
     server.rclone("copy", f"s3:{BUCKET}/{prefix}", tmp_path)

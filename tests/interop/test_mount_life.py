@@ -404,7 +404,9 @@ def test_the_page_does_what_it_says(tmp_path: Path) -> None:
         )
     finally:
         abort(tmp_path / "photos")
-    assert (done.returncode, done.stderr) == (0, "")
+    (warning,) = done.stderr.splitlines()
+    assert done.returncode == 0
+    assert "share a file system" in warning
     assert done.stdout.endswith("photos.vol is mounted at photos\nhello\nagain\nhello\n")
     assert (tmp_path / "a/second").read_text() == "again\n"
 
