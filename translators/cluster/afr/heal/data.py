@@ -39,7 +39,7 @@ from volgraph.graph.errors import DAMAGED
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint, has_event_loop
 from volgraph.graph.xdata import XATTR_BARRIER_KEY
-from volgraph.translators.common.missed_changes import PreImage, ours
+from volgraph.translators.common.missed_changes import NOTHING, PreImage, ours
 
 from ..changelog import CONTENTS, Kind
 from ..journal import is_stamped, matches_journal
@@ -331,9 +331,10 @@ async def _check_edited_sinks(healing: HealContext, source: int, sinks: Collecti
             if await is_torn(healing, child):
                 continue  # a crash explains the mismatch, and the copy could not be saved
             compared = await compare_bytes(healing.afr, healing.call, files)
+            was_arbiter = pre_images.get(child) == NOTHING and not files[child].size
             if compared.alike:
                 equal.add(child)
-            elif source in (compared.whole if _may_be_partial(healing, child) else compared.superseding):
+            elif source in (compared.whole if was_arbiter or _may_be_partial(healing, child) else compared.superseding):
                 continue  # the sink is a prefix of the source
             elif child not in healing.afr.replicas.resyncing or not await matches_baseline(healing, child):
                 edited.append(child)
