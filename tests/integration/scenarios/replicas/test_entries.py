@@ -24,6 +24,7 @@ from tests.support.scenarios.histories import (
     refused,
     synced,
 )
+from tests.support.waiting import wait_until
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.graph.helpers import entries_of
 from volgraph.translators import Afr
@@ -640,6 +641,7 @@ def test_a_name_that_a_copy_has_missed_costs_no_more_if_it_has_missed_many(
                     new = name if missed == "replaced" else f"{name}-new"
                     vol.rename(f"{here if missed == 'renamed' else there}/{name}", f"{here}/{new}")
         with open_disk_mirror(a, b) as vol:
+            wait_until(lambda: all(write.settled for write in vol.graph.top.resync_markers.writes))
             steps.clear()
             for entry in vol.scandir(here):
                 vol.read_bytes(entry.path)
