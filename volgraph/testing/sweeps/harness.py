@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from volgraph.graph import Graph, ParentUp, ReplyFuture, Seams, Translator, children_first
 from volgraph.graph.admin import SelfHealing, find_all
 from volgraph.graph.healing import HealReport
-from volgraph.graph.runtime.tasks import Tasks
+from volgraph.graph.runtime.tasks import Tasks, has_event_loop
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 from .._common import made_by
@@ -41,16 +41,22 @@ NO_LOOP = (
     "check_faults has no event loop: call several children with volgraph.graph.fan_out, or test code that needs"
     " asyncio or anyio with check_consistency"
 )
+CHECKPOINTS_MAX = 1000
+"""A heal has an event loop, so its tasks yield to others. One that does so more often than this is polling."""
 
 
 class Suspended(Exception):
     """A manually stepped coroutine tried to suspend."""
 
 
-def by_hand(work: Coroutine[Any, Any, R]) -> R:
-    """Run a coroutine to completion and return its result. Raise `Suspended` if it suspends."""
+def by_hand(work: Coroutine[Any, Any, R], checkpoints: int = 0) -> R:
+    """Run a coroutine to completion and return its result. Raise `Suspended` if it suspends.
+
+    It is resumed from up to `checkpoints` yields that wait for nothing.
+    """
     try:
-        work.send(None)
+        while work.send(None) is None and checkpoints:
+            checkpoints -= 1
     except StopIteration as stop:
         value: R = stop.value
         return value
@@ -118,7 +124,7 @@ class HandTasks(Tasks):
     def start(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
         coming: ReplyFuture[R] = ReplyFuture()
         try:
-            coming.resolve(by_hand(work))
+            coming.resolve(by_hand(work, CHECKPOINTS_MAX if has_event_loop() else 0))
         except Suspended:
             raise
         except Exception as error:
