@@ -6,15 +6,18 @@ walk or a stream. Both have the same limits and the same handling of errors. `Bu
 
 from __future__ import annotations
 
+import errno
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sized
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sized
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TypeVar
+from inspect import CORO_CREATED, getcoroutinestate
+from typing import Any, TypeVar
 
 import anyio
 import anyio.abc
 
+from ..errors import fail
 from .tasks import checkpoint, has_event_loop
 
 T = TypeVar("T")
@@ -71,6 +74,8 @@ class Window:
         self.in_flight = self.bytes_in_flight = 0
         self._group, self._cancel_on_error = group, cancel_on_error
         self._starting: deque[tuple[Work, int]] = deque()
+        self._new_tasks: list[Coroutine[Any, Any, None]] = []
+        """Those that may not have started. They never do if an asyncio application cancels all tasks."""
         self._ended: anyio.Event | None = None
         self._error: BaseException | None = None
 
@@ -84,7 +89,8 @@ class Window:
         self.in_flight += 1
         self.bytes_in_flight += size
         self._starting.append((work, size))
-        self._group.start_soon(self._run_next)
+        self._new_tasks.append(task := self._run_next())
+        self._group.start_soon(lambda: task)
         if len(self._starting) >= CONCURRENCY:  # filling a wide window in one step would stall other tasks
             await checkpoint()
 
@@ -105,6 +111,8 @@ class Window:
     async def _run_next(self) -> None:
         assert self._group is not None
         work, size = self._starting.popleft()  # not an argument, because tasks may start in any order
+        if not self._starting:
+            self._new_tasks.clear()
         cancelled = anyio.get_cancelled_exc_class()
         try:
             if self._error is None and not self._group.cancel_scope.cancel_called:
@@ -144,16 +152,25 @@ async def open_window(
         yield Window(None, 1, max_bytes, cancel_on_error)
         return
     cancelled = anyio.get_cancelled_exc_class()
-    async with anyio.create_task_group() as group:
-        window = Window(group, limit, max_bytes, cancel_on_error)
-        try:
-            yield window
-        except (cancelled, GeneratorExit):
-            raise
-        except BaseException as error:
-            window._record(error)
+    group = anyio.create_task_group()
+    window = Window(group, limit, max_bytes, cancel_on_error)
+    try:
+        async with group:
+            try:
+                yield window
+            except (cancelled, GeneratorExit):
+                raise
+            except BaseException as error:
+                window._record(error)
+    finally:
+        for task in window._new_tasks:
+            if getcoroutinestate(task) == CORO_CREATED:
+                task.close()
     if window._error is not None:
         raise window._error
+    if group.cancel_scope.cancel_called:  # asyncio has cancelled one of the tasks, which the group does not report
+        await checkpoint()
+        raise fail(errno.ECANCELED)
 
 
 async def run_concurrently(

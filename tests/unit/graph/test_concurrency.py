@@ -1,5 +1,6 @@
 """The limits, the order and the error handling of bounded concurrency."""
 
+import asyncio
 import errno
 from functools import partial
 
@@ -93,3 +94,16 @@ async def test_work_that_never_suspends_can_be_cancelled(limit):
     with anyio.CancelScope() as scope:
         await run_concurrently(work, range(1000), limit)
     assert len(done) <= 2 * limit
+
+
+async def cancel_tasks_before_they_start():
+    before = asyncio.all_tasks()
+    async with open_window() as window:
+        await window.start(partial(Job(), 1))
+        for task in asyncio.all_tasks() - before:
+            task.cancel()
+
+
+def test_work_that_asyncio_cancels_is_not_a_success():
+    with pytest.raises(OSError, match="canceled"):
+        asyncio.run(cancel_tasks_before_they_start())
