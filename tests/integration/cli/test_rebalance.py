@@ -1,4 +1,4 @@
-"""`volgraph drain`, `balance` and `forget` on the disks of a unify, as a person types them."""
+"""`volgraph drain`, `balance` and `forget` on the disks of a unify, from the command line."""
 
 from __future__ import annotations
 

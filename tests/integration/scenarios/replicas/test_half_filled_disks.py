@@ -77,7 +77,7 @@ def test_it_does_not_serve_alone_and_says_what_to_do(a: Path, b: Path, run: Run)
 @pytest.mark.usefixtures("half_filled")
 def test_what_is_there_can_be_used_once_the_good_disk_is_given_up(tmp_path: Path, a: Path, b: Path, run: Run) -> None:
     shutil.rmtree(a)
-    assert run("forget", "m.vol", "a")[0] == 1, "a person may not know that the other disk is not full"
+    assert run("forget", "m.vol", "a")[0] == 1, "the operator may not know that the other disk is not full"
     status, said = run("forget", "--anyway", "m.vol", "a")
     told = [line.split(maxsplit=1)[1] for line in said.splitlines() if line.startswith("incomplete")]
 
