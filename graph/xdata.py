@@ -28,6 +28,7 @@ These are volgraph's own, without the prefix `volgraph.`. A GlusterFS brick know
     settle                 lookup                     bit set         afr               afr below it
     status                 getxattr of the root       JSON            status            server
     stood                  unlink, rmdir, rename      pre-images      afr               brick
+    strict                 several                    flags           afr               brick
     suspect                lookup of the root         0 or 1          clusters, status  brick
     unadopted              readdirp                   packed stat     afr, init         posix
     way                    lookup                     path hint       client            server
@@ -83,6 +84,9 @@ SUSPECT_KEY = "volgraph.suspect"
 
 An internal call (negative pid) sets it to `0` on the root once a heal has restored them.
 """
+
+STRICT_KEY = "volgraph.strict"
+"""Marks the requests of a mirror with `strict-writes`; see `translators.common.parking`."""
 
 ENCODED_KEY = "volgraph.encoded"
 """In the reply to an internal lookup (negative pid) of a file: its contents are stored in encoded blocks.

@@ -207,6 +207,12 @@ class AfrSettings(Translator):
     thin_arbiter: str = option(
         kinds.text, default="", help="not supported: a child that records only which replica is stale"
     )
+    strict_writes: bool = option(
+        kinds.boolean,
+        default=False,
+        help="acknowledge a change only when a majority has a current copy, and recover stale copies first if"
+        " necessary. It needs three or more bricks, and is a property of the stored volume",
+    )
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
     exclusive: ClassVar[bool] = True

@@ -1,0 +1,201 @@
+"""The stored record and the decisions of the protocol, as pure functions. The model checker calls the same ones.
+
+`Copies` has an item for each replica that replied and has the object. `replicas` is the number of all replicas.
+"""
+
+from __future__ import annotations
+
+import errno
+import struct
+from collections.abc import Collection, Mapping
+from enum import Enum
+from typing import NamedTuple, TypeAlias
+
+from volgraph.graph import Gfid, fail
+from volgraph.translators.common.parking import Request
+
+# --- the stored record ------------------------------------------------------------------------------------------------
+
+VERSION = 1
+_RECORD = struct.Struct(">BBHQQ")  # version, partial, holders, ballot, term
+_INTENT = struct.Struct(">16s16s16s")  # followed by the old name, a slash and the new name
+
+
+class Intent(NamedTuple):
+    """A move between directories that may be unfinished. Both directories store it."""
+
+    gfid: Gfid
+    old_parent: Gfid
+    new_parent: Gfid
+    old_name: bytes
+    new_name: bytes
+
+
+class Record(NamedTuple):
+    """The xattr `RECORD_KEY` of one copy. A copy without the xattr has the default values."""
+
+    ballot: int = 0
+    """The highest term that was reserved here."""
+    term: int = 0
+    holders: int = 0
+    """The number of replicas that began the term, or 0 for all."""
+    partial: bool = False
+    """The copy is being overwritten, or has never been filled."""
+    intent: Intent | None = None
+
+    def pack(self) -> bytes:
+        packed = _RECORD.pack(VERSION, self.partial, self.holders, self.ballot, self.term)
+        if (intent := self.intent) is None:
+            return packed
+        gfids = _INTENT.pack(intent.gfid, intent.old_parent, intent.new_parent)
+        return packed + gfids + intent.old_name + b"/" + intent.new_name
+
+    @classmethod
+    def unpack(cls, value: object) -> Record:
+        """Raise EBADMSG for a record that is malformed or has another version."""
+        if value is None:
+            return cls()
+        if isinstance(value, bytes) and len(value) >= _RECORD.size:
+            version, partial, holders, ballot, term = _RECORD.unpack_from(value)
+            rest = value[_RECORD.size :]
+            names = rest[_INTENT.size :].split(b"/")
+            is_valid = version == VERSION and partial < 2 and term <= ballot < 2**63
+            if is_valid and not rest:
+                return cls(ballot, term, holders, bool(partial))
+            if is_valid and len(names) == 2 and all(names):
+                gfid, old_parent, new_parent = map(Gfid, _INTENT.unpack_from(rest))
+                return cls(ballot, term, holders, bool(partial), Intent(gfid, old_parent, new_parent, *names))
+        raise fail(errno.EBADMSG, "the term record is damaged, or is from a later release")
+
+
+PLACEHOLDER = Record(partial=True)
+"""The record with which a recovery creates a missing copy."""
+
+
+class Copy(NamedTuple):
+    """One replica's copy of an object."""
+
+    record: Record = Record()
+    dirty: bool = False
+    """It has a dirty flag other than that of the transaction which read it."""
+    unverified: bool = False
+    """Its brick has lost power since the copy was last recovered."""
+    replaced: bool = False
+    """Its disk has replaced another, and is still being filled."""
+
+
+Copies: TypeAlias = Mapping[int, Copy]
+
+# --- which copies count -----------------------------------------------------------------------------------------------
+
+
+def is_clean(copy: Copy) -> bool:
+    return not (copy.dirty or copy.unverified or copy.record.partial or copy.record.intent)
+
+
+def votes(copy: Copy) -> bool:
+    """A replaced disk has forgotten its ballots and terms, so it counts only once its copy is stamped."""
+    return not (copy.replaced and copy.record.partial)
+
+
+def is_majority(count: int, replicas: int) -> bool:
+    return 2 * count > replicas
+
+
+def has_quorum(copies: Copies, replicas: int) -> bool:
+    """Return whether these copies include the newest term that was ever acknowledged and still exists."""
+    return len(copies) == replicas or is_majority(sum(map(votes, copies.values())), replicas)
+
+
+def newest(copies: Copies) -> Copies:
+    """Return the copies of the highest term, including partial ones."""
+    term = max((copy.record.term for copy in copies.values()), default=0)
+    return {replica: copy for replica, copy in copies.items() if copy.record.term == term}
+
+
+def current(copies: Copies) -> frozenset[int]:
+    """Return the clean copies of the highest term, which are equal. The object is *settled* if they are a majority."""
+    return frozenset(replica for replica, copy in newest(copies).items() if is_clean(copy))
+
+
+def lacks_holder(record: Record, participants: int, replicas: int) -> bool:
+    """Return whether a new term must begin before a change on that number of replicas is acknowledged."""
+    return participants < (record.holders or replicas)
+
+
+# --- reads without a lock ---------------------------------------------------------------------------------------------
+
+
+def readable(copies: Copies, replicas: int, is_dir: bool) -> frozenset[int]:
+    """Return the copies that may be read. A directory must be settled, since a removed one is dirty on a majority."""
+    found = current(copies) if has_quorum(copies, replicas) else frozenset()
+    return found if not is_dir or is_majority(len(found), replicas) else frozenset()
+
+
+def confirms_read(replica: int, term: int, after: Copies, replicas: int, is_dir: bool) -> bool:
+    """Return whether a read is linearizable. Its copy had `term` at some time before, and `after` was asked later."""
+    return replica in readable(after, replicas, is_dir) and after[replica].record.term == term
+
+
+# --- recovery ---------------------------------------------------------------------------------------------------------
+
+
+def sources(copies: Copies) -> frozenset[int]:
+    """Return the copies from which a recovery may choose. Empty if all copies of the highest term are partial.
+
+    A brick that has lost power may lack acknowledged changes that were not synced, so any other is preferred.
+    """
+    complete = frozenset(replica for replica, copy in newest(copies).items() if not copy.record.partial)
+    return frozenset(replica for replica in complete if not copies[replica].unverified) or complete
+
+
+def next_term(copies: Copies) -> int:
+    return 1 + max(copy.record.ballot for copy in copies.values())
+
+
+class Action(Enum):
+    RESERVE = "store the new term as the ballot"
+    FLAG = "flag the copy as partial"
+    OVERWRITE = "make the copy equal to the source"
+    STAMP = "store the new term, and clear the partial flag"
+
+
+class Step(NamedTuple):
+    """One round of requests. A replica that fails it gets no later step, and the steps end without a quorum."""
+
+    action: Action
+    replicas: frozenset[int]
+
+
+def plan_term(copies: Copies, sinks: Collection[int] = ()) -> list[Step]:
+    """Return the steps that bring all copies into a new term. `sinks` are partial, or differ from the source.
+
+    Sinks are overwritten one at a time, the worst first, so that an interruption spoils no copy that a majority needs.
+    """
+    everyone = frozenset(copies)
+    steps = [Step(Action.RESERVE, everyone), Step(Action.STAMP, everyone.difference(sinks))]
+    for sink in sorted(sinks, key=lambda replica: (copies[replica].record.term, not copies[replica].record.partial)):
+        steps += [Step(action, frozenset([sink])) for action in (Action.FLAG, Action.OVERWRITE, Action.STAMP)]
+    return steps
+
+
+def record_after(action: Action, record: Record, stamp: Record) -> Record:
+    """Return the record that an action other than `OVERWRITE` stores. `stamp` is the record of the new term."""
+    if action is Action.RESERVE:
+        return record._replace(ballot=stamp.term)
+    return record._replace(partial=True) if action is Action.FLAG else stamp
+
+
+def syncs(action: Action) -> Request:
+    """Return the syncs that accompany the record of an action."""
+    return Request.SYNC_BEFORE | Request.SYNC_AFTER | Request.VERIFY if action is Action.STAMP else Request.SYNC_AFTER
+
+
+def shared_intent(copies: Copies) -> Intent | None:
+    """Return the intent that every copy of the highest term has. It is *open* if both its directories share it.
+
+    A placeholder knows nothing about the directory, and is ignored.
+    """
+    records = [copy.record for copy in newest(copies).values()]
+    intents = {record.intent for record in records if record._replace(ballot=0) != PLACEHOLDER}
+    return intents.pop() if len(intents) == 1 else None

@@ -1,0 +1,84 @@
+"""What a mirror with `strict-writes` needs from a brick: parking, durable xattrops, and the state of a copy.
+
+A brick *parks* an object that loses its last name: it moves the object to the directory `PARKING_GFID`, which no path
+leads to. The object keeps its contents, entries and xattrs, stays reachable by gfid, and survives a restart. A parked
+file reports no links.
+
+A mirror sends `STRICT_KEY` in the xdata of a fop, with a `Request` as its value:
+
+    fop                      effect
+    inodelk                  The gfid can be locked even if the brick has no such object.
+    lookup, readdirp         The xdata of the reply, or of each entry, has a packed `CopyState` under the same key.
+    lookup, xattrop          A gfid also finds a destroyed file that is still open, which counts as parked.
+    xattrop                  `SYNC_BEFORE`, `SYNC_AFTER` and `VERIFY` apply, to an object of any type.
+    unlink, rmdir, rename    What loses its last name is parked. The reply has the gfid of the object that lost a
+                             name, if any, under the same key. With `FORCE`, rmdir also parks a non-empty directory.
+    link                     With `FORCE`, a parked object of any type leaves parking and gets the name. Without it,
+                             a parked object gives ENOENT.
+
+Internal calls use the parking directory through ordinary fops. `readdirp` lists it, `mkdir` creates a parked directory,
+and `unlink` and `rmdir` without `STRICT_KEY` destroy an entry. `fsyncdir` makes all earlier removals of names durable.
+"""
+
+from __future__ import annotations
+
+import errno
+import struct
+from enum import IntFlag
+from typing import NamedTuple
+
+from volgraph.graph import NULL_GFID, Gfid, fail
+from volgraph.graph.xdata import STRICT_KEY
+
+PARKING_GFID = Gfid.from_text("8a3c1f52-6d0e-4b7a-9c55-1f2e7d9b4a10")
+UNVERIFIED_INDEX_GFID = Gfid.from_text("8a3c1f52-6d0e-4b7a-9c55-1f2e7d9b4a11")
+"""A virtual directory like the heal indices. It lists the objects that are `CopyState.unverified`."""
+
+RECORD_KEY = "trusted.volgraph.term"
+"""The xattr with the term of a copy. If a creation sets it, no crash leaves the object with its gfid but without it."""
+
+
+class Request(IntFlag):
+    PLAIN = 0
+    SYNC_BEFORE = 1
+    """Make the object durable before its xattrs change: its contents or entries, its attributes, and its existence."""
+    SYNC_AFTER = 2
+    """Likewise, before the reply."""
+    VERIFY = 4
+    """The object is no longer `CopyState.unverified`."""
+    FORCE = 8
+
+    @property
+    def xdata(self) -> dict[str, int]:
+        return {STRICT_KEY: int(self)}
+
+
+_STATE = struct.Struct(">??16s")
+
+
+class CopyState(NamedTuple):
+    """What a brick knows about its copy of an object, apart from the attributes."""
+
+    parked: bool = False
+    unverified: bool = False
+    """The brick has lost power, and has neither created the object nor been sent `Request.VERIFY` since it started."""
+    parent: Gfid = NULL_GFID
+    """The directory that a parked object was taken from, or else the parent of a directory."""
+    name: bytes = b""
+    """The name of a directory that is not parked."""
+
+    def pack(self) -> bytes:
+        return _STATE.pack(self.parked, self.unverified, self.parent) + self.name
+
+    @classmethod
+    def unpack(cls, value: object) -> CopyState:
+        """Raise EPROTO if the value is missing or malformed."""
+        if not isinstance(value, bytes) or len(value) < _STATE.size:
+            raise fail(errno.EPROTO, "the brick does not support strict-writes")
+        parked, unverified, parent = _STATE.unpack_from(value)
+        return cls(parked, unverified, Gfid(parent), value[_STATE.size :])
+
+
+def parked_name(gfid: Gfid, parent: Gfid, serial: int) -> bytes:
+    """Return the name of an entry in the parking directory. `serial` must differ each time that an object is parked."""
+    return f"{gfid.hex()}.{parent.hex()}.{serial:x}".encode()
