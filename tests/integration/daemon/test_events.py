@@ -26,7 +26,7 @@ from volgraph.daemon.web import metrics
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, State, fail
 from volgraph.testing import run
 from volgraph.translators import Afr, Posix, Unify
-from volgraph.translators.cluster.afr.heal import daemon
+from volgraph.translators.cluster.afr.heal import daemon, service
 
 Act = Callable[[Scene, Program], Awaitable[None]]
 Told = Callable[[Act], list[str]]
@@ -99,7 +99,7 @@ def test_of_many_files_three_are_named_and_removed_ones_are_counted(told: Told) 
 
 
 def test_a_long_heal_keeps_no_long_list_and_counts_everything(told: Told, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(daemon, "HEALED_LISTED", 2)
+    monkeypatch.setattr(service, "HEALED_LISTED", 2)
 
     async def act(here: Scene, keeper: Program) -> None:
         for each in (keeper, here.user):

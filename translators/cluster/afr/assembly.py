@@ -29,7 +29,8 @@ from volgraph.graph.healing import HealItem, HealReport
 from volgraph.graph.walk import WalkCounter
 
 from .changelog import DEFAULT_DIRTY_KEY, Field, Keys
-from .heal.daemon import HealDaemon, ignore
+from .heal.daemon import HealDaemon
+from .heal.service import HealService, ignore
 from .heal.throttle import Throttle
 from .listing import ListingCache
 from .locks.forwarded import CallerLocks
@@ -65,7 +66,7 @@ class Assembly(ReplicaSet):
     name_changes: EntryWriter = attrs.field(init=False, repr=False)
     monitor: MembershipMonitor = attrs.field(init=False, repr=False)
     resync_markers: ResyncMarkers = attrs.field(init=False, repr=False)
-    crawler: HealDaemon = attrs.field(init=False, repr=False)
+    crawler: HealService = attrs.field(init=False, repr=False)
     indices: JoinedIndices = attrs.field(init=False, repr=False)
     walks: WalkCounter = attrs.field(init=False, factory=WalkCounter, repr=False)
     offline_log: OfflineLog = attrs.field(init=False, repr=False)
@@ -365,13 +366,7 @@ class Assembly(ReplicaSet):
         """
         await self.monitor.quiet()
         await self.rest()
-        report = await self.crawler.heal(gfid, full, policy, name, told, pace, waits_for_others=True)
-        if gfid is None and report.failed and await self.crawler.drop_unwanted_copies(report.failed, full):
-            healed, report = report.healed, await self.crawler.heal(None, full, policy, name, told, pace)
-            report.healed[:0] = healed
-        if gfid is None and report.clean:
-            await self.crawler.apply_replica_counts(report, full, told, pace)
-        return report
+        return await self.crawler.heal_on_request(gfid, full, policy, name, told, pace)
 
     async def pending(self, on: Collection[int] | None = None) -> HealReport:
         """Report the objects that need a heal, without healing them.

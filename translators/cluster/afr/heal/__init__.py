@@ -1,5 +1,6 @@
 """Self-heal: finding replicas that differ and bringing them back in sync.
 
+- `service`: when heals run, and who is notified. The healer of `strict-writes` shares it.
 - `daemon`: finds the objects that need healing, queues them and runs the heals.
 - `inode`: the heal of one object, which calls `data` and `entry`.
 - `data`: data and metadata heal.

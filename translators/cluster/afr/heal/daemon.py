@@ -10,12 +10,11 @@ import errno
 import logging
 import math
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from itertools import islice, product
-from traceback import extract_tb
-from typing import TypeAlias, TypeVar
+from typing import TypeVar
 
 import anyio
 import anyio.lowlevel
@@ -26,7 +25,6 @@ from volgraph.graph import (
     ROOT_LOC,
     Gfid,
     Loc,
-    ReplyFuture,
     State,
     Translator,
     fail,
@@ -42,10 +40,9 @@ from ..read.inspection import ABSENT
 from ..read.lookup import lookup
 from ..reconcile.inode import detect_restored_counters, examine_contents, mark_verified
 from ..reconcile.policy import Policy
-from ..replica_set import ReplicaSet
 from ..replicas import QUICK_BYTES_MAX
 from ..report import replica_errors
-from ..scan import INDICES, MISSED, UNDER_CHANGE, GfidLocator, index_of, path_of_directory, walk
+from ..scan import INDICES, MISSED, UNDER_CHANGE, GfidLocator, path_of_directory, walk
 from .batch import BATCH_SECONDS, heal_batch
 from .conflict_copies import prune_conflict_copies
 from .context import (
@@ -64,7 +61,7 @@ from .context import (
     never,
     nothing,
 )
-from .data import STAYS_SECONDS, keep_edits, run_shielded
+from .data import keep_edits, run_shielded
 from .entry import heal_one_entry, settle_in_doubt
 from .history import ScrubCursor, heal_ended
 from .inode import forget_moved_out_files, heal_object
@@ -83,58 +80,16 @@ from .replica_count import NumberOfCopies, give_up_unfinished, remove_surplus, w
 from .resync import after_full_heal, before_full_heal
 from .scheduler import HealPipeline, HealQueue
 from .scrub import GROUP_MAX, bytes_to_read, can_overlap_comparisons, compare_group
+from .service import HealService, OnHealed, ignore
 from .throttle import HealProgress, Throttle
 
-# --- containing unexpected exceptions ---------------------------------------------------------------------------------
-# An unexpected exception concerns one object or one step. It must not terminate the process that has the volume open: a
-# mount would disappear, and later writes would land on the file system below it. So it becomes an error of that heal,
-# with a one-line message for the operator and the traceback in the log.
-
 log = logging.getLogger("volgraph.afr")
-
-
-@define(eq=False)
-class Faults:
-    """Reports the unexpected exceptions of one healer."""
-
-    _mirror: str
-    _traced: set[str] = field(init=False, factory=set)
-    """The errors whose traceback has been logged. The same one may recur for a million files."""
-
-    def report(self, fault: Exception, what: object) -> str:
-        """Log an exception that kept `what` from being healed, and return a one-line message.
-
-        The message must not contain a comma, because callers join such messages with commas.
-        """
-        *_, place = extract_tb(fault.__traceback__)
-        line = f"internal error: {type(fault).__name__} at {os.path.basename(place.filename)}:{place.lineno}"
-        trace = None if line in self._traced else fault
-        self._traced.add(line)
-        log.error("%s: cannot heal %s: %s", self._mirror, what, line, exc_info=trace)
-        return line
-
-    @contextmanager
-    def as_errors(self, what: object) -> Iterator[None]:
-        """Convert unexpected exceptions to EIO."""
-        try:
-            yield
-        except (OSError, HealDeferred, SplitBrain):
-            raise
-        except Exception as fault:
-            raise OSError(errno.EIO, self.report(fault, what)) from fault
-
-
-# --- the daemon -------------------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
 
 
 PASSES_MAX = 64
 """Maximum number of passes. One heal may enable another, so what a pass leaves is retried."""
-HEALED_LISTED = 10_000
-"""Maximum number of healed objects that a background heal lists. There may be millions."""
-AFTER_ACCEPT_MAX = 100
-"""Maximum number of reports kept for the command that accepted a replica, which may have been killed."""
 BUSY_RETRY_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 """Retry delays of a requested heal while another process is healing all that remains."""
 LOGGED_PAUSE_SECONDS = 8.0
@@ -147,20 +102,6 @@ FENCE_SECONDS = 2.0
 """How long a requested heal waits for fenced replicas. The caller's last fop may have fenced a distant one."""
 PLACING_ROUNDS = 3
 """How many times a waiting caller heals the ancestors of an object whose location differs between replicas."""
-PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 600.0
-"""Initial and maximum retry delay of the background heal. It doubles with each error."""
-
-
-Listener: TypeAlias = Callable[[Gfid | None, bool, HealReport], object]
-"""A callback for finished heals.
-
-It receives the healed object (None for a volume-wide heal), whether objects without changelog counters were compared
-too, and the report.
-"""
-
-
-def ignore(item: object) -> None:
-    """Default callback, for callers that do not want to be notified of each object."""
 
 
 @define(eq=False)
@@ -187,7 +128,7 @@ class HealSweep(Run):
     """True if the current pass has skipped an object that another process is healing."""
     pauses: Iterator[float] = field(factory=lambda: iter(()))
     """The successive delays to wait while other processes are healing all that remains."""
-    on_healed: Callable[[HealItem], object] = ignore
+    on_healed: OnHealed = ignore
     """Called with each object as soon as it is healed."""
     listed: float = math.inf
     """Once `outcome` has this many items, further healed objects are only counted."""
@@ -225,28 +166,9 @@ class HealSweep(Run):
 
 
 @define(eq=False)
-class HealDaemon:
-    """The self-heal daemon of one afr. It runs on request, and automatically when a child comes back online."""
+class HealDaemon(HealService):
+    """The healer of an afr whose changelog decides between replicas."""
 
-    afr: ReplicaSet
-    trouble: str = field(init=False, default="")
-    """A message about the error of the last volume-wide heal."""
-    listeners: list[Listener] = field(init=False, factory=list)
-    """Called after every heal, including background heals."""
-    after_accept: list[HealReport] | None = field(init=False, default=None)
-    """Reports of the heals since the operator accepted a replica.
-
-    The accepting command includes them in the report of its own heal, which starts shortly afterwards.
-    """
-    heal_progress: HealProgress | None = field(init=False, default=None)
-    """Progress of the running volume-wide heal."""
-    lacking: Mapping[Gfid, frozenset[int]] = field(init=False, factory=dict)
-    """By directory, the replicas that lacked objects in it during the last search for `candidates`.
-
-    Filled only if a replica is shared with other clients: a GlusterFS volume that loses a brick loses files without any
-    changelog counter.
-    """
-    pause: float = field(init=False, default=PAUSE_SECONDS)
     _came_back_before: dict[Gfid, tuple[NameChange, ...]] = field(init=False, factory=dict)
     """By directory, entries of an old disk that a lookup has restored, kept for the daemon to report."""
     _groups: dict[tuple[str, ...], tuple[str, ...]] = field(init=False, factory=dict)
@@ -254,67 +176,24 @@ class HealDaemon:
     _too_many_edits: Collection[Gfid] = field(init=False, default=())
     """The files edited out of band, if the last volume-wide heal found too many."""
     _being_compared: set[Gfid] = field(init=False, factory=set)
-    _pausing: bool = field(init=False, default=False)
-    _wanted: bool = field(init=False, default=False)
-    _running: ReplyFuture[None] | None = field(init=False, default=None)
-    _turn: anyio.Lock = field(init=False, factory=anyio.Lock)
-    _began: float = field(init=False)
-    _faults: Faults = field(init=False)
 
-    def __attrs_post_init__(self) -> None:
-        self._faults = Faults(self.afr.name)
-        self._began = self.afr.seams.clock.monotonic()
+    @property
+    def may_heal(self) -> bool:
+        return self.afr.may_heal
 
-    def wake(self) -> None:
-        """Start a background heal as soon as enough children are online. Call this when a child comes up."""
-        self._wanted = True
-        if self.afr.self_heal_daemon and self.afr.may_heal and self._running is None:
-            self._running = ReplyFuture()
-            self.afr.tasks.start_daemon(self._background())
+    async def _heal_in_background(self, listed: float) -> HealReport:
+        return await self.heal(None, bool(self.afr.unclean.children), listed=listed, may_exit_soon=self._may_exit_soon)
 
-    def wake_later(self) -> None:
-        """Start a background heal after a delay.
-
-        Call this when a replica missed a change but stays online. The cause, such as a full disk, may persist.
-        """
-        if self.afr.self_heal_daemon and not self._pausing:
-            self._pausing = True
-            self.afr.tasks.start_daemon(self._wake_after_pause())
-
-    async def _background(self) -> None:
-        try:
-            while self._wanted:
-                self._wanted = False
-                listed = HEALED_LISTED if self.after_accept is None else math.inf
-                full = bool(self.afr.unclean.children)
-                report = await self.heal(None, full, listed=listed, may_exit_soon=self._may_exit_soon)
-                if not report.pending and not report.failed:
-                    self.pause = PAUSE_SECONDS
-                elif self.trouble or len(self.afr.replicas.up) == len(self.afr.children):
-                    self.wake_later()  # otherwise a returning child wakes the healer
-        except OSError:
-            self.wake_later()
-        finally:
-            running, self._running = self._running, None
-            if running is not None:
-                running.resolve(None)
-
-    def _may_exit_soon(self) -> bool:
-        """Return whether this process may exit at any moment, like a command that only lists a directory."""
-        return self.afr.graph.options.one_shot or self.afr.seams.clock.monotonic() - self._began < STAYS_SECONDS
-
-    async def _wake_after_pause(self) -> None:
-        """Wake the healer after the retry delay. If too few children are online then, the next to come up wakes it."""
-        pause, self.pause = self.pause, min(2 * self.pause, PAUSE_SECONDS_MAX)
-        await self.afr.seams.clock.sleep(pause)
-        self._pausing = False
-        self.wake()
-
-    async def rest(self) -> None:
-        """Wait until no background heal is running."""
-        while self._running is not None:
-            with suppress(OSError):
-                await self._running
+    async def heal_on_request(
+        self, gfid: Gfid | None, full: bool, policy: Policy | None, name: bytes, told: OnHealed, pace: Throttle | None
+    ) -> HealReport:
+        report = await self.heal(gfid, full, policy, name, told, pace, waits_for_others=True)
+        if gfid is None and report.failed and await self.drop_unwanted_copies(report.failed, full):
+            healed, report = report.healed, await self.heal(None, full, policy, name, told, pace)
+            report.healed[:0] = healed
+        if gfid is None and report.clean:
+            await self.apply_replica_counts(report, full, told, pace)
+        return report
 
     async def candidates(self, full: bool, on: Collection[int] | None = None) -> set[Gfid]:
         """Return the objects that may need healing.
@@ -326,16 +205,6 @@ class HealDaemon:
         if found is None:
             return await self._whole_tree(on)
         self.lacking = {}
-        return found
-
-    async def marked(self, indices: Sequence[str] = INDICES, on: Collection[int] | None = None) -> set[Gfid] | None:
-        """Return the objects that have changelog counters, or recently had. Return None if a child keeps no index."""
-        found: set[Gfid] = set()
-        for number in sorted(self.afr.replicas.up if on is None else on):
-            part = await index_of(self.afr.children[number], self.afr.replicas.own_call(), indices)
-            if part is None:
-                return None
-            found |= part
         return found
 
     async def finish_interrupted(self) -> None:
@@ -387,7 +256,7 @@ class HealDaemon:
         full: bool,
         policy: Policy | None = None,
         name: bytes = b"",
-        on_healed: Callable[[HealItem], object] = ignore,
+        on_healed: OnHealed = ignore,
         pace: Throttle | None = None,
         listed: float = math.inf,
         may_exit_soon: Callable[[], bool] = never,
@@ -454,17 +323,6 @@ class HealDaemon:
         self.afr.replicas.parted.clear()
         return report
 
-    @asynccontextmanager
-    async def _my_turn(self) -> AsyncIterator[None]:
-        await self._turn.acquire()
-        try:
-            yield
-        finally:
-            if (
-                self._turn.statistics().owner == anyio.get_current_task()
-            ):  # not the owner if cancelled in `_yield_to_waiters`
-                self._turn.release()
-
     async def _yield_to_waiters(self) -> None:
         """Let waiting heals run first.
 
@@ -472,10 +330,8 @@ class HealDaemon:
         that replica complete.
         """
         if self._turn.statistics().tasks_waiting and not self.afr.unclean.rebuilding:
-            heal_progress = self.heal_progress
-            self._turn.release()
-            await self._turn.acquire()
-            self.heal_progress = heal_progress
+            async with self._turn_released():
+                pass
 
     async def _rest(self, run: HealSweep, yields_turn: bool) -> None:
         """Throttle the heal, letting other heals run during the pause if `yields_turn`.
@@ -486,18 +342,8 @@ class HealDaemon:
         if not yields_turn or self.afr.unclean.rebuilding:
             await run.pace.rest(self.afr)
             return
-        heal_progress = self.heal_progress
-        self._turn.release()
-        try:
+        async with self._turn_released():
             await run.pace.rest(self.afr)
-        finally:
-            await self._turn.acquire()
-        self.heal_progress = heal_progress
-
-    def _set_trouble(self, trouble: str) -> None:
-        if trouble != self.trouble:
-            self.trouble = trouble
-            self.afr.graph.node_changed()
 
     async def _heal_fully(self, run: HealSweep) -> HealReport:
         """Scrub and heal everything. If nothing remains to heal, unclean replicas are trusted again."""
@@ -554,10 +400,7 @@ class HealDaemon:
             self.afr.changed()
         report = _report(run.outcome.values())
         report.unlisted = run.unlisted
-        if self.after_accept is not None and len(self.after_accept) < AFTER_ACCEPT_MAX:
-            self.after_accept.append(report)
-        for listener in self.listeners:
-            listener(gfid, everything, report)
+        self._publish(gfid, everything, report)
         return report
 
     async def _marked_by_glusterfs(self) -> set[Gfid] | None:
@@ -970,7 +813,7 @@ class HealDaemon:
                 raise fail(errno.EBUSY, str(error)) from None
 
     async def apply_replica_counts(
-        self, report: HealReport, compares: bool, on_healed: Callable[[HealItem], object], pace: Throttle | None
+        self, report: HealReport, compares: bool, on_healed: OnHealed, pace: Throttle | None
     ) -> None:
         """After a clean heal, give each file its configured replica count and add the results to `report`.
 
@@ -996,7 +839,7 @@ class HealDaemon:
         return any_given_up
 
     async def _apply_replica_counts(
-        self, report: HealReport, compares: bool, on_healed: Callable[[HealItem], object], pace: Throttle | None
+        self, report: HealReport, compares: bool, on_healed: OnHealed, pace: Throttle | None
     ) -> None:
         numbers = NumberOfCopies(self.afr)
         if await numbers.is_settled() and (self.afr.wanted_copies.everywhere or not compares):
@@ -1018,9 +861,7 @@ class HealDaemon:
         if report.clean:
             await numbers.settled()
 
-    async def _remove_surplus(
-        self, report: HealReport, surplus: Mapping[Gfid, int], on_healed: Callable[[HealItem], object]
-    ) -> None:
+    async def _remove_surplus(self, report: HealReport, surplus: Mapping[Gfid, int], on_healed: OnHealed) -> None:
         """Remove surplus copies. `surplus` maps each file to the number of copies to keep."""
         away = [child.name for number, child in enumerate(self.afr.children) if number not in self.afr.replicas.up]
         if surplus and away:

@@ -76,7 +76,7 @@ class HealTrigger:
         while True:
             await clock.sleep(pause)
             now = clock.monotonic()
-            if self.afr.state is not State.UP or not self.afr.may_heal:
+            if self.afr.state is not State.UP or not self.afr.crawler.may_heal:
                 continue  # the healer wakes as soon as more children are up
             for child in sorted(self.afr.replicas.up):  # a disk may have been restored in place
                 self.afr.monitor.probe(child)

@@ -13,7 +13,7 @@ import pytest
 from tests.support.cluster.bench import afr_of, healed, mirror
 from volgraph.graph import Gfid, State
 from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.heal import daemon, inode
+from volgraph.translators.cluster.afr.heal import daemon, inode, service
 from volgraph.translators.cluster.afr.heal.context import HealContext
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -109,7 +109,7 @@ async def test_a_fault_outside_of_an_object_is_an_error_of_the_heal(
 
     async with mirror() as bench:
         with monkeypatch.context() as planted:
-            planted.setattr(daemon, "index_of", fails)
+            planted.setattr(service, "index_of", fails)
             with pytest.raises(OSError, match=LINE) as caught:
                 await afr_of(bench).heal()
             assert caught.value.errno == errno.EIO
