@@ -16,13 +16,15 @@ A mirror sends `STRICT_KEY` in the xdata of a fop, with a `Request` as its value
     link                     With `FORCE`, a parked object of any type leaves parking and gets the name. Without it,
                              a parked object gives ENOENT.
 
-Internal calls use the parking directory through ordinary fops. `readdirp` lists it, `mkdir` creates a parked directory,
-and `unlink` and `rmdir` without `STRICT_KEY` destroy an entry. `fsyncdir` makes all earlier removals of names durable.
+Internal calls use the parking directory through ordinary fops. `readdirp` lists it, and `mkdir`, `mknod` and `symlink`
+create a parked object. `unlink` and `rmdir` without `STRICT_KEY` destroy an entry, which is durable before its gfid is
+used again. `fsyncdir` makes all earlier removals of names durable.
 """
 
 from __future__ import annotations
 
 import errno
+import re
 import struct
 from enum import IntFlag
 from typing import NamedTuple
@@ -82,3 +84,12 @@ class CopyState(NamedTuple):
 def parked_name(gfid: Gfid, parent: Gfid, serial: int) -> bytes:
     """Return the name of an entry in the parking directory. `serial` must differ each time that an object is parked."""
     return f"{gfid.hex()}.{parent.hex()}.{serial:x}".encode()
+
+
+def parse_parked_name(name: bytes) -> tuple[Gfid, Gfid]:
+    """Return the gfid and the former parent in the name of a parked entry. Raise EINVAL for any other name."""
+    match = re.fullmatch(rb"([0-9a-f]{32})\.([0-9a-f]{32})\.[0-9a-f]+", name)
+    if match is None:
+        raise fail(errno.EINVAL, name)
+    gfid, parent = (Gfid(bytes.fromhex(part.decode())) for part in match.groups())
+    return gfid, parent

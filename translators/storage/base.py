@@ -35,7 +35,8 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.features import InlineFile
-from volgraph.graph.xdata import ATTRIBUTES_KEY, SUSPECT_KEY
+from volgraph.graph.xdata import ATTRIBUTES_KEY, STRICT_KEY, SUSPECT_KEY
+from volgraph.translators.common.parking import Request, parse_parked_name
 
 from .changelog import AFR_PREFIX
 from .drift import MirrorClients
@@ -179,10 +180,45 @@ def check_trust(call: Call, gfid: Gfid, values: Mapping[str, bytes]) -> None:
 
     Raises EPERM unless the call is internal, and EINVAL unless it sets only that key, to `0`, on the root.
     """
-    if not call.internal or call.uid:
-        raise fail(errno.EPERM, SUSPECT_KEY)
+    check_internal(call, SUSPECT_KEY)
     if gfid != ROOT_GFID or dict(values) != {SUSPECT_KEY: b"0"}:
         raise fail(errno.EINVAL, SUSPECT_KEY)
+
+
+def check_internal(call: Call, subject: object) -> None:
+    """Raise EPERM unless this is an internal call by root."""
+    if not call.internal or call.uid:
+        raise fail(errno.EPERM, subject)
+
+
+# --- requests of a mirror with strict-writes (see `common.parking`) ---------------------------------------------------
+
+_ALL_REQUESTS = sum(Request)
+
+
+def strict_request(call: Call) -> Request | None:
+    """Return the call's request, if any. Raises EINVAL for unknown flags, and EPERM for those that it may not use."""
+    value = call.xdata.get(STRICT_KEY) if call.xdata else None
+    if value is None:
+        return None
+    if not isinstance(value, int) or not 0 <= value <= _ALL_REQUESTS:
+        raise fail(errno.EINVAL, STRICT_KEY)
+    request = Request(value)
+    if Request.FORCE in request or Request.VERIFY in request:
+        check_internal(call, STRICT_KEY)
+    return request
+
+
+def is_forced(call: Call) -> bool:
+    request = strict_request(call)
+    return request is not None and Request.FORCE in request
+
+
+def check_parked_creation(call: Call, name: bytes) -> None:
+    """Validate a creation in the parking directory. Raises EPERM, or EINVAL unless the name has the new gfid."""
+    check_internal(call, name)
+    if parse_parked_name(name)[0] != requested_gfid(call):
+        raise fail(errno.EINVAL, name)
 
 
 # --- range checks for numeric arguments -------------------------------------------------------------------------------

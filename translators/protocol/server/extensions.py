@@ -59,7 +59,15 @@ from volgraph.translators.base.exchange import behind
 
 from ..gluster_compat import HEALER_FOPS, NestedKeyMap
 from ..wire import rpc
-from ..wire.extensions import decode_path_hint, encode_results, encode_seen, is_path, read_calls, read_paths
+from ..wire.extensions import (
+    CALL_BYTES_MAX,
+    decode_path_hint,
+    encode_results,
+    encode_seen,
+    is_path,
+    read_calls,
+    read_paths,
+)
 from ..wire.procedures import Procedure
 from ..wire.rpc import Accept, CallHeader
 from ..wire.xdr import Reader
@@ -158,8 +166,11 @@ class ServedChain:
         try:
             if self.serving.names is not None:
                 self.serving.names.rename_answer(answer)
-            self.results.append(procedure.encode_reply(answer, 0))
-        except Exception as error:  # the fop returned an invalid reply
+            result = procedure.encode_reply(answer, 0)
+            if len(result) > CALL_BYTES_MAX:
+                raise fail(errno.EMSGSIZE, procedure.fop)
+            self.results.append(result)
+        except Exception as error:  # the fop returned an invalid or oversized reply
             self._fail(procedure, error)
 
     def _fail(self, procedure: Procedure, error: Exception) -> None:

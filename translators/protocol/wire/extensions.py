@@ -38,8 +38,8 @@ CHAIN = 1024
 CALLS_MAX = 16
 CALL_BYTES_MAX = 64 * 1024
 """Maximum size of one call or one result."""
-CHAINED = frozenset(("inodelk", "finodelk", "entrylk", "fentrylk", "xattrop", "fxattrop"))
-"""The fops that a chain may contain. None of them opens a file or has a large reply."""
+CHAINED = frozenset(("inodelk", "finodelk", "entrylk", "fentrylk", "xattrop", "fxattrop", "lookup"))
+"""The fops that a chain may contain. None of them opens a file. A result that is too large becomes EMSGSIZE."""
 
 
 def encode_calls(procedures: Sequence[Procedure], bodies: Sequence[bytes]) -> bytes:

@@ -23,6 +23,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.xdata import BASELINE_KEY, PATH_KEY, SUSPECT_KEY
+from volgraph.translators.common.parking import Request
 
 from .. import permissions
 from .. import permissions as acls
@@ -37,6 +38,7 @@ from ..base import (
     check_xattrs,
     is_internal_xattr,
     refuse_user_xattrs,
+    strict_request,
     unknown_path,
 )
 from ..changelog import INDEX_GFID_OF_KEY, XATTROP, apply_xattrop, index_of
@@ -162,11 +164,13 @@ def _get(node: MemoryNode, call: Call, inode: Inode, name: str | None) -> ReadyR
 
 
 def _path_of(inode: Inode) -> bytes | None:
-    """Return a directory's path from the brick root, or None for any other type."""
+    """Return a directory's path from the brick root, or None if it has none or is no directory."""
     if not inode.is_dir:
         return None
     names: list[bytes] = []
     while inode.parent is not None:
+        if inode.parked_as:
+            return None
         names += [name for name, each in inode.parent.names.items() if each is inode]
         inode = inode.parent
     return b"/" + b"/".join(reversed(names))
@@ -248,7 +252,7 @@ def _remove(node: MemoryNode, call: Call, inode: Inode, name: str) -> ReadyReply
 def xattrop(
     self: MemoryNode, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]
 ) -> ReadyReply[Xattrs]:
-    return _join(self, call, self._inode_at(loc), kind, values)
+    return _join(self, call, self._copy_at(call, loc), kind, values)
 
 
 def fxattrop(
@@ -263,6 +267,7 @@ def _join(
     """Apply an xattrop atomically: nothing is stored until every new value has been computed."""
     if call.uid:
         permissions.check_xattrop(call, inode, values)
+    request = strict_request(call)
     node.mirrors.observe(call, values)
     pre = inode.iatt
     for key in values:
@@ -273,8 +278,14 @@ def _join(
     if inode.st.st_nlink:
         blaming = node.store.index[XATTROP]
         node.store.missed.before_xattrop(call, inode.gfid, inode.xattrs, wanted, blaming)
+    if request and Request.SYNC_BEFORE in request:
+        node.store.persist(inode)
     if wanted:
         _store(node, inode, wanted)
+    if request and Request.SYNC_AFTER in request:
+        node.store.persist(inode)
+    if request and Request.VERIFY in request:
+        node.store.verify(inode)
     post = inode.iatt
     answers = node._answers(call, inode)
     if not call.attributes:

@@ -32,8 +32,9 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.features import InlineFile
-from volgraph.graph.xdata import PRE_IMAGE_KEY
+from volgraph.graph.xdata import PRE_IMAGE_KEY, STRICT_KEY
 from volgraph.translators.common.missed_changes import refuse_others
+from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID
 
 from .. import permissions
 from .. import permissions as acls
@@ -42,11 +43,15 @@ from ..base import (
     ENTRY_BYTES_WITH_IATT,
     LISTING_BYTES_MAX,
     check_device,
+    check_internal,
+    check_parked_creation,
+    is_forced,
     is_heal_create,
     refuse_user_xattrs,
     requested_file,
     requested_gfid,
     requested_xattrs,
+    strict_request,
 )
 from ..changelog import INDEX_OF_GFID
 from .file_ops import open_file
@@ -93,7 +98,11 @@ def _list(node: MemoryNode, call: Call, fd: Fd, size: int, offset: int, with_iat
     if call.uid:
         node._check_anonymous(call, fd, directory, os.O_RDONLY)
         with_iatt = with_iatt and permissions.allows(call, directory, permissions.SEARCH)
-    if directory.gfid in INDEX_OF_GFID:
+    if directory.gfid == PARKING_GFID:
+        check_internal(call, fd.gfid)
+    if directory.gfid == UNVERIFIED_INDEX_GFID:
+        entries, entry_bytes = _unverified_entries(node, offset), ENTRY_BYTES
+    elif directory.gfid in INDEX_OF_GFID:
         entries, entry_bytes = _entries_of_index(node, directory.gfid, offset), ENTRY_BYTES
     else:
         entries = _entries(node, call, directory, offset, with_iatt)
@@ -128,6 +137,12 @@ def _entries_of_index(node: MemoryNode, index: Gfid, offset: int) -> Iterator[En
             yield Entry(gfid.text.encode(), place + 1, mode_bits.S_IFREG >> 12, NULL_GFID)
 
 
+def _unverified_entries(node: MemoryNode, offset: int) -> Iterator[Entry]:
+    inodes = filter(node.store.is_unverified, node.store.inodes.values()) if node.store.suspect else ()
+    for serial, gfid in sorted((inode.serial, inode.gfid) for inode in inodes if inode.serial >= offset):
+        yield Entry(gfid.text.encode(), serial + 1, mode_bits.S_IFREG >> 12, NULL_GFID)
+
+
 def unlist(node: MemoryNode, call: Call, loc: Loc) -> None:
     """Remove a stale heal index entry. An object that still has nonzero counters is listed again at its next xattrop.
 
@@ -151,11 +166,13 @@ def unlist(node: MemoryNode, call: Call, loc: Loc) -> None:
 def lookup(self: MemoryNode, call: Call, loc: Loc) -> ReadyReply[LookedUp]:
     if not loc.name:
         try:
-            inode = self._by_gfid(loc.gfid)
+            inode = self._copy_at(call, loc)
         except OSError as error:
             raise fail(errno.ENOENT, loc.gfid) if error.errno == errno.ESTALE else error from None
         return ReadyReply(LookedUp(inode.iatt, None, self._answers(call, inode)))
     parent = self._parent(loc)
+    if parent is self.store.parking:
+        check_internal(call, loc.name)
     if call.uid:
         permissions.check_search(call, parent)
     inode = parent.child(loc.name)
@@ -164,13 +181,20 @@ def lookup(self: MemoryNode, call: Call, loc: Loc) -> ReadyReply[LookedUp]:
 
 
 def _parent_to_change(node: MemoryNode, loc: Loc) -> Inode:
-    """Return the parent directory to modify. Raises EPERM for a heal index, which supports only unlink."""
-    if loc.parent in INDEX_OF_GFID:
+    """Return the parent directory to modify. Raises EPERM for a heal index or the parking directory."""
+    if loc.parent in node.store.virtual:
         raise fail(errno.EPERM, loc.name)
     return node._parent(loc)
 
 
 # --- creating ---------------------------------------------------------------------------------------------------------
+
+
+def _parent_of_new(node: MemoryNode, call: Call, loc: Loc) -> Inode:
+    if loc.parent != PARKING_GFID:
+        return _parent_to_change(node, loc)
+    check_parked_creation(call, loc.name)
+    return node._parent(loc)
 
 
 def mknod(self: MemoryNode, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> ReadyReply[Made]:
@@ -179,7 +203,7 @@ def mknod(self: MemoryNode, call: Call, loc: Loc, mode: int, rdev: int, umask: i
         raise fail(errno.EINVAL, loc.name)
     device = kind in (mode_bits.S_IFCHR, mode_bits.S_IFBLK)
     check_device(rdev if device else 0)
-    parent = _parent_to_change(self, loc)
+    parent = _parent_of_new(self, call, loc)
     mode = kind | _masked(parent, mode, umask)
     file = requested_file(call) if kind == mode_bits.S_IFREG else None
     if file is None:
@@ -204,13 +228,13 @@ def _filled(node: MemoryNode, call: Call, inode: Inode, file: InlineFile, made: 
 
 
 def mkdir(self: MemoryNode, call: Call, loc: Loc, mode: int, umask: int) -> ReadyReply[Made]:
-    parent = _parent_to_change(self, loc)
+    parent = _parent_of_new(self, call, loc)
     inherited = parent.st.st_mode & mode_bits.S_ISGID
     return _make(self, call, parent, loc.name, mode_bits.S_IFDIR | _masked(parent, mode, umask) | inherited)
 
 
 def symlink(self: MemoryNode, call: Call, target: bytes, loc: Loc, umask: int) -> ReadyReply[Made]:
-    parent = _parent_to_change(self, loc)
+    parent = _parent_of_new(self, call, loc)
     if not target or b"\0" in target:
         raise fail(errno.ENOENT if not target else errno.EINVAL, loc.name)
     if len(target) >= PAGE:
@@ -238,6 +262,10 @@ def create(self: MemoryNode, call: Call, loc: Loc, flags: int, mode: int, umask:
 def link(self: MemoryNode, call: Call, old: Loc, new: Loc) -> ReadyReply[Made]:
     inode = self._inode_at(old)
     parent = _parent_to_change(self, new)
+    if is_forced(call) and inode.parked_as:
+        return _unpark(self, call, inode, parent, new.name)
+    if inode.parked_as:
+        raise fail(errno.ENOENT, old.gfid)
     if call.uid:
         permissions.check_search(call, parent)
         if new.name not in parent.names:
@@ -252,6 +280,18 @@ def link(self: MemoryNode, call: Call, old: Loc, new: Loc) -> ReadyReply[Made]:
     self.store.renamed((), [(parent, new.name, inode)])
     parent.touch(now)
     inode.restat(st_nlink=inode.st.st_nlink + 1, st_ctime_ns=now)
+    return _made(call, inode, parent, before)
+
+
+def _unpark(node: MemoryNode, call: Call, inode: Inode, parent: Inode, name: bytes) -> ReadyReply[Made]:
+    if name in parent.names:
+        raise fail(errno.EEXIST, name)
+    _check_move(inode, None, parent, name)
+    before, parking, parked_as = parent.iatt, node.store.parking, inode.parked_as
+    _move(inode, parking, parent, parked_as, name, node._now())
+    node.store.renamed([(parking, parked_as, inode)], [(parent, name, inode)])
+    if not inode.is_dir:
+        inode.restat(st_nlink=1)
     return _made(call, inode, parent, before)
 
 
@@ -277,7 +317,8 @@ def _make(
     directory = mode_bits.S_ISDIR(mode)
     gid = parent.st.st_gid if parent.st.st_mode & mode_bits.S_ISGID else call.gid
     size = PAGE if directory else len(target)
-    st = Stat(mode, 2 if directory else 1, call.uid, gid, rdev, size, PAGE, 0, now, now, now)
+    links = 2 if directory else int(parent is not node.store.parking)
+    st = Stat(mode, links, call.uid, gid, rdev, size, PAGE, 0, now, now, now)
     before = parent.iatt
     inode = Inode(gfid, st, xattrs=xattrs, target=target)
     _inherit_acl(inode, parent)
@@ -329,14 +370,18 @@ def rmdir(self: MemoryNode, call: Call, loc: Loc, xflags: int = 0) -> ReadyReply
     parent, inode = _to_remove(self, call, loc)
     if not inode.is_dir:
         raise fail(errno.ENOTDIR, loc.name)
-    if inode.names:
+    if inode.names and not is_forced(call):
         raise fail(errno.ENOTEMPTY, loc.name)
     return _remove(self, call, parent, loc.name, _pre_images(self, call, inode))
 
 
 def _to_remove(node: MemoryNode, call: Call, loc: Loc) -> tuple[Inode, Inode]:
     """Return the parent and the object to remove, after permission checks. Raises ENOENT, EACCES or EPERM."""
-    parent = _parent_to_change(node, loc)
+    if loc.parent == PARKING_GFID and strict_request(call) is None:
+        check_internal(call, loc.name)
+        parent = node._parent(loc)
+    else:
+        parent = _parent_to_change(node, loc)
     if call.uid:
         permissions.check_search(call, parent)
     inode = parent.child(loc.name)
@@ -347,7 +392,12 @@ def _to_remove(node: MemoryNode, call: Call, loc: Loc) -> tuple[Inode, Inode]:
 
 def _remove(node: MemoryNode, call: Call, parent: Inode, name: bytes, xdata: Xdata | None) -> ReadyReply[Removed]:
     before = parent.iatt
-    node.store.take_away(parent, name, node._now())
+    if strict_request(call) is None:
+        node.store.take_away(parent, name, node._now())
+    else:
+        inode = parent.names[name]
+        node.store.renamed([(parent, name, inode)], node.store.park(parent, name, node._now()))
+        xdata = {**(xdata or {}), STRICT_KEY: bytes(inode.gfid)}
     return ReadyReply(Removed(before, parent.iatt, xdata) if call.attributes else Removed(xdata=xdata))
 
 
@@ -382,12 +432,16 @@ def rename(self: MemoryNode, call: Call, old: Loc, new: Loc) -> ReadyReply[Renam
     xdata = _pre_images(self, call, replaced, inode)
     if replaced is not inode:
         now = self._now()
-        gone = [(source, old.name, inode)]
+        gone, come = [(source, old.name, inode)], [(target, new.name, inode)]
         if replaced is not None:
             gone.append((target, new.name, replaced))
-            self.store.take_away(target, new.name, now, replaced=True)
+            if strict_request(call) is None:
+                self.store.take_away(target, new.name, now, replaced=True)
+            else:
+                come += self.store.park(target, new.name, now)
+                xdata = {**(xdata or {}), STRICT_KEY: bytes(replaced.gfid)}
         _move(inode, source, target, old.name, new.name, now)
-        self.store.renamed(gone, [(target, new.name, inode)])
+        self.store.renamed(gone, come)
     if not call.attributes:
         return ReadyReply(Renamed(inode.iatt, xdata=xdata))
     return ReadyReply(Renamed(inode.iatt, pre_source, source.iatt, pre_target, target.iatt, xdata))
@@ -418,8 +472,7 @@ def _move(inode: Inode, source: Inode, target: Inode, old: bytes, new: bytes, no
     source.drop(old)
     target.put(new, inode)
     if source is not target:
-        source.tied.add(target)
-        target.tied.add(source)
+        source.tie(target)
         if inode.is_dir:
             inode.parent = target
             source.restat(st_nlink=source.st.st_nlink - 1)

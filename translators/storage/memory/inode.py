@@ -9,8 +9,9 @@ import errno
 import stat as mode_bits
 from collections.abc import Sequence
 
-from volgraph.graph import Gfid, Iatt, Stat, fail
+from volgraph.graph import NULL_GFID, Gfid, Iatt, Stat, fail
 from volgraph.graph._attrs import define, field
+from volgraph.translators.common.parking import PARKING_GFID, parse_parked_name
 
 from .. import permissions as acls
 from ..drift import Stamp, Stamps
@@ -196,6 +197,14 @@ class Inode:
     stamp: Stamp | None = None
     previous_stamp: Stamp | None = None
     """Stamps are never synced, so a power loss may bring this one back."""
+    parked_as: bytes = b""
+    """The object's name in the parking directory, if it is parked."""
+    last_parent: Gfid = NULL_GFID
+    """The directory in which the object last got a name, or from which it was parked."""
+    persistent: bool = False
+    """The object's existence is durable. If a power loss takes all its names, it is parked."""
+    serial: int = 0
+    """The readdir position in the index of unverified objects."""
 
     @property
     def st_size(self) -> int:
@@ -264,6 +273,10 @@ class Inode:
         return inode
 
     def put(self, name: bytes, inode: Inode) -> None:
+        if self.gfid == PARKING_GFID:
+            inode.parked_as, inode.last_parent = name, parse_parked_name(name)[1]
+        else:
+            inode.parked_as, inode.last_parent = b"", self.gfid
         self.names[name] = inode
         self.cookies[name] = self.next_cookie
         self.next_cookie += 1
@@ -273,6 +286,11 @@ class Inode:
         return self.names.pop(name)
 
     # --- power loss --------------------------------------------------------------------------------------------------
+
+    def tie(self, other: Inode) -> None:
+        """Make two directories durable together, the next time that either is synced."""
+        self.tied.add(other)
+        other.tied.add(self)
 
     def pin(self) -> None:
         """Make the current state durable, as fsync does. This includes a directory's entries."""

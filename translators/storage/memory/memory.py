@@ -9,6 +9,7 @@ import attrs
 from volgraph.graph import Acknowledged, Call, EntryLockCommand, Fd, Flock, Gfid, Loc, LockCommand, Locked, LockType
 from volgraph.graph.features import Features, PathQuery, Resolved, resolve_by_lookups, unresolved
 
+from ..base import strict_request
 from . import attr_ops, entry_ops, file_ops
 from .node import MemoryNode
 
@@ -24,7 +25,8 @@ def lk(self: MemoryNode, call: Call, fd: Fd, command: LockCommand, flock: Flock)
 def inodelk(
     self: MemoryNode, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock
 ) -> Awaitable[Acknowledged]:
-    gfid = _to_unlock(self, loc.gfid) if flock.type == LockType.UNLOCK else self._inode_at(loc).gfid
+    may_be_absent = flock.type == LockType.UNLOCK or strict_request(call) is not None
+    gfid = _to_unlock(self, loc.gfid) if may_be_absent else self._inode_at(loc).gfid
     return self.locks.inodelk(call, domain, gfid, command, flock)
 
 

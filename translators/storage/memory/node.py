@@ -36,7 +36,7 @@ from volgraph.graph.admin import Diagnosable
 from volgraph.graph.options import Converted, size
 from volgraph.graph.status import Code, Impact, Problem
 from volgraph.graph.translator import FopTable
-from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, SUSPECT_KEY
+from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, STRICT_KEY, SUSPECT_KEY
 
 from .. import permissions
 from ..base import XATTR_NAMESPACES, Leaf, check_name, check_offset, is_pattern, matching
@@ -153,6 +153,14 @@ class MemoryNode(Leaf, Diagnosable):
             return self._parent(loc).child(loc.name)
         return self._by_gfid(loc.gfid)
 
+    def _copy_at(self, call: Call, loc: Loc) -> Inode:
+        """Like `_inode_at`, but a strict request also finds a destroyed file that is still open."""
+        if loc.gfid in self.store.unlinked and loc.gfid not in self.store.inodes and call.asked(STRICT_KEY) is not None:
+            self._check_up()
+            if not (inode := self.store.unlinked[loc.gfid]).is_dir:
+                return inode
+        return self._inode_at(loc)
+
     def _parent(self, loc: Loc) -> Inode:
         """Return the parent directory of a loc, and validate its name, which need not exist.
 
@@ -264,6 +272,8 @@ class MemoryNode(Leaf, Diagnosable):
                     found |= shown(call, inode, matching(inode.xattrs, key))
             elif key == "list-xattr":
                 found |= shown(call, inode, inode.xattrs)
+            elif key == STRICT_KEY:
+                found[key] = self.store.copy_state(inode, name).pack()
             elif key == DRIFT_KEY:
                 if (drift := self._stamps.drift(inode.gfid, inode)) is not None:
                     found[key] = drift

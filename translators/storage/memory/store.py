@@ -11,6 +11,7 @@ A power loss leaves a state that a journaling file system could leave:
 - Changes to directory entries persist in any order that respects their dependencies. A name is reused only after its
   previous object has left it. A directory is removed only after its entries. No object is moved into a directory that
   does not exist yet. Directory renames persist in order.
+- An object that was parked, or has had a synced xattrop, survives. If none of its names does, it is parked.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from volgraph.graph import FOPS, ROOT_GFID, FopKind, Gfid, Stat, fail
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.translator import FopTable
 from volgraph.translators.common.baseline import Baseline
+from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, UNVERIFIED_INDEX_GFID, CopyState, parked_name
 
 from ..changelog import AFR_PREFIX, ENTRY_CHANGES, INDEX_OF_GFID, INDEXES, BaselineTable, index_of, marked
 from ..missed_changes import ChangeJournal, Parts
@@ -340,7 +342,7 @@ class MemoryChangeJournal(ChangeJournal):
 
 # --- the store --------------------------------------------------------------------------------------------------------
 
-INTERNAL_XATTRS = (AFR_PREFIX, "trusted.gfid", "trusted.glusterfs.", "trusted.volgraph.disk")
+INTERNAL_XATTRS = (AFR_PREFIX, "trusted.gfid", "trusted.glusterfs.", "trusted.volgraph.disk", RECORD_KEY)
 """The prefixes of volgraph's internal xattrs. An image of the tree omits them, because no user stored them."""
 
 KINDS = {
@@ -400,14 +402,25 @@ class MemoryStore:
         """The baselines: each file's stat signature when all replicas were last known to be equal."""
         self._next_place = 1
         virtual = Stat(mode_bits.S_IFDIR | 0o700, 2, st_size=PAGE)
-        self.virtual = {gfid: Inode(gfid, virtual) for gfid in INDEX_OF_GFID}
-        """The virtual directories through which callers read the heal indexes. They are not part of the tree."""
+        self.virtual = {gfid: Inode(gfid, virtual) for gfid in (*INDEX_OF_GFID, UNVERIFIED_INDEX_GFID, PARKING_GFID)}
+        """The heal indexes and the parking directory. They are not part of the tree."""
+        self.parking = self.virtual[PARKING_GFID]
+        self.parking.pin()
+        self.verified: set[Gfid] = set()
+        """The objects that were created or verified since a suspect brick started."""
+        self._destroyed: set[Gfid] = set()
+        """The destroyed objects that a power loss may bring back to the parking directory."""
+        self._last_serial = 0
 
     # --- changes -----------------------------------------------------------------------------------------------------
 
     def add(self, parent: Inode, name: bytes, inode: Inode, now_ns: int) -> None:
         """Add a new object to the tree. The object is durable as soon as its name is, but its contents are not."""
+        if inode.gfid in self._destroyed:
+            self.sync_names(self.parking)  # two objects must never share a gfid
         inode.pin()
+        inode.serial = self._next_serial()
+        self.verify(inode)
         self.inodes[inode.gfid] = inode
         parent.put(name, inode)
         self.renamed((), [(parent, name, inode)])
@@ -429,8 +442,11 @@ class MemoryStore:
         if inode.is_dir:
             parent.restat(st_nlink=parent.st.st_nlink - 1)
             inode.restat(st_nlink=0, st_ctime_ns=now_ns)
-        else:
+        elif not inode.parked_as:
             inode.restat(st_nlink=inode.st.st_nlink - 1, st_ctime_ns=now_ns)
+        if inode.parked_as:
+            inode.parked_as = b""
+            self._destroyed.add(inode.gfid)
         parent.touch(now_ns)
         if not inode.st.st_nlink:
             del self.inodes[inode.gfid]
@@ -443,7 +459,7 @@ class MemoryStore:
 
     def free(self, inode: Inode) -> None:
         """Free the space of an object if it has neither a name nor an open fd."""
-        if not inode.st.st_nlink and not inode.open_fds:
+        if not inode.st.st_nlink and not inode.open_fds and not inode.parked_as:
             self.pages -= len(inode.contents.pages)
             if self.unlinked.get(inode.gfid) is inode:
                 del self.unlinked[inode.gfid]
@@ -480,6 +496,46 @@ class MemoryStore:
         if self.journal is not None:
             self.journal.add(Names(gone, come))
 
+    # --- parking -----------------------------------------------------------------------------------------------------
+
+    def park(self, parent: Inode, name: bytes, now_ns: int) -> list[Place]:
+        """Remove a name, and park the object if that was its last. Return the new entries, for the journal."""
+        inode = parent.drop(name)
+        parent.tie(self.parking)
+        parent.touch(now_ns)
+        counted = parent if inode.is_dir else inode
+        counted.restat(st_nlink=counted.st.st_nlink - 1)
+        inode.restat(st_ctime_ns=now_ns)
+        inode.persistent = True
+        if inode.is_dir:
+            inode.parent = self.parking
+            self.parking.restat(st_nlink=self.parking.st.st_nlink + 1)
+        elif inode.st.st_nlink:
+            return []
+        self.parking.put(parked_name(inode.gfid, parent.gfid, self._next_serial()), inode)
+        return [(self.parking, inode.parked_as, inode)]
+
+    def verify(self, inode: Inode) -> None:
+        if self.suspect:
+            self.verified.add(inode.gfid)
+
+    def is_unverified(self, inode: Inode) -> bool:
+        return self.suspect and inode.gfid not in self.verified
+
+    def copy_state(self, inode: Inode, name: bytes = b"") -> CopyState:
+        """Return the state of an object. Passing a directory's `name` saves the search for it."""
+        unverified = self.is_unverified(inode)
+        if inode.parked_as or not inode.st.st_nlink:
+            return CopyState(True, unverified, inode.last_parent)
+        if inode.parent is None:
+            return CopyState(False, unverified)
+        name = name or next(name for name, each in inode.parent.names.items() if each is inode)
+        return CopyState(False, unverified, inode.parent.gfid, name)
+
+    def _next_serial(self) -> int:
+        self._last_serial += 1
+        return self._last_serial
+
     # --- syncing -----------------------------------------------------------------------------------------------------
 
     def sync(self, inode: Inode) -> None:
@@ -487,6 +543,11 @@ class MemoryStore:
         if not self.lying:
             inode.pin()
             self._cannot_be_lost([inode])
+
+    def persist(self, inode: Inode) -> None:
+        """Make an object of any type durable, including its existence but not its names."""
+        inode.persistent |= not self.lying
+        (self.sync_names if inode.is_dir else self.sync)(inode)
 
     def sync_names(self, directory: Inode) -> None:
         """Implement fsyncdir.
@@ -507,6 +568,8 @@ class MemoryStore:
             rest += [(other, True) for other in tied]
             if (must_be_found or tied) and each.parent is not None and not each.parent.has_durable_entry(each):
                 rest.append((each.parent, True))
+        if self.parking in pinned:
+            self._destroyed.clear()
         self._cannot_be_lost(pinned)
 
     def _cannot_be_lost(self, pinned: list[Inode]) -> None:
@@ -520,6 +583,7 @@ class MemoryStore:
         for inode in self.inodes.values():
             inode.open_fds = 0
         self.unlinked.clear()
+        self.verified.clear()
         self._recount()
 
     def lose(self, keep: Keep, rng: random.Random) -> None:
@@ -536,6 +600,7 @@ class MemoryStore:
             for inode in self.inodes.values():
                 inode.stamp = inode.previous_stamp
         self.suspect = True
+        self.verified.clear()
 
     def flip_bit(self, rng: random.Random, gfid: Gfid | None = None) -> tuple[Gfid, int] | None:
         """Flip one bit in the given file or a random one, as a failing disk might.
@@ -557,11 +622,45 @@ class MemoryStore:
 
     def _revert_to_durable(self) -> None:
         """Revert every inode to its durable state, and recompute link counts, heal indexes and space."""
+        persistent = [inode for inode in self.inodes.values() if inode.persistent]
         self.root.restore()
+        self.parking.restore()
         self.unlinked.clear()
         self.inodes = {ROOT_GFID: self.root}
         links: dict[Gfid, int] = {}
-        rest = [self.root]
+        self._restore_below(self.root, links)
+        self._restore_parking(persistent, links)
+        for gfid, inode in self.inodes.items():
+            if not inode.is_dir:
+                inode.restat(st_nlink=links.get(gfid, 0))
+        for listed in self.index.values():
+            listed.clear()
+        for inode in self.inodes.values():
+            self.update_index(inode)
+        self._recount()
+
+    def _restore_parking(self, persistent: list[Inode], links: dict[Gfid, int]) -> None:
+        """Restore the parked and the persistent objects, and park exactly those that have no name."""
+        names = {self.parking.drop(name): name for name in list(self.parking.names)}
+        nameless = []
+        for inode in (*names, *persistent):
+            if inode.gfid not in self.inodes:
+                self.inodes[inode.gfid] = inode
+                inode.restore()
+                nameless.append(inode)
+                if inode.is_dir:
+                    inode.parent = self.parking
+                    self._restore_below(inode, links)
+        for inode in nameless:
+            if inode.gfid not in links:
+                name = names.get(inode) or parked_name(inode.gfid, inode.last_parent, self._next_serial())
+                self.parking.put(name, inode)
+        self.parking.restat(st_nlink=2 + sum(inode.is_dir for inode in self.parking.names.values()))
+        self.parking.pin()
+
+    def _restore_below(self, top: Inode, links: dict[Gfid, int]) -> None:
+        """Restore the objects below a restored directory, and count their names in `links`."""
+        rest = [top]
         while rest:
             directory = rest.pop()
             subdirectories = 0
@@ -570,19 +669,13 @@ class MemoryStore:
                 if inode.gfid not in self.inodes:
                     self.inodes[inode.gfid] = inode
                     inode.restore()
+                    if inode.is_dir:
+                        rest.append(inode)
+                inode.parked_as, inode.last_parent = b"", directory.gfid
                 if inode.is_dir:
                     inode.parent = directory
                     subdirectories += 1
-                    rest.append(inode)
             directory.restat(st_nlink=2 + subdirectories)
-        for gfid, count in links.items():
-            if not self.inodes[gfid].is_dir:
-                self.inodes[gfid].restat(st_nlink=count)
-        for listed in self.index.values():
-            listed.clear()
-        for inode in self.inodes.values():
-            self.update_index(inode)
-        self._recount()
 
     def _recount(self) -> None:
         self.pages = sum(len(inode.contents.pages) for inode in self.inodes.values())
