@@ -69,9 +69,9 @@ def test_a_translator_of_ones_own_stands_in_the_tree() -> None:
 def test_no_more_runs_are_made_than_were_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
     whole, tried = split_by_a_partition(), []
 
-    def counted(*plan: Any) -> History:
+    def counted(*plan: Any, **options: Any) -> History:
         tried.append(plan)
-        return simulate(*plan)
+        return simulate(*plan, **options)
 
     monkeypatch.setattr("volgraph.testing.simulation.simulate.simulate", counted)
 

@@ -76,6 +76,7 @@ class SimNetwork:
         self._frozen_until: dict[str, float] = {}
         self.bytes_sent: Counter[str] = Counter()
         """The bytes that each host has sent, whether or not they arrived."""
+        self._delivery: ReplyFuture[None] | None = None
 
     def at(self, host: str) -> SimHost:
         """Return the network as seen from `host`."""
@@ -88,6 +89,14 @@ class SimNetwork:
         """
         self._latency[one, other] = seconds
         self._latency[other, one] = seconds if back is None else back
+
+    async def wait_for_packets(self, packets: int, idle_seconds: float) -> None:
+        """Return when that many more pieces have been delivered, or when none has been for `idle_seconds`."""
+        with anyio.CancelScope() as idle:
+            for _ in range(packets):
+                idle.deadline = now() + idle_seconds
+                self._delivery = ReplyFuture()
+                await self._delivery
 
     def freeze(self, host: str, seconds: float) -> None:
         """Stop a host's traffic for `seconds`, as SIGSTOP and SIGCONT do. Its connections stay open.
@@ -172,6 +181,11 @@ class SimNetwork:
             far.resume()
 
     # --- for hosts and connections -----------------------------------------------------------------------------------
+
+    def delivered(self) -> None:
+        delivery, self._delivery = self._delivery, None
+        if delivery is not None:
+            delivery.resolve(None)
 
     def delay(self) -> float:
         """Draw a random network delay, in seconds."""
@@ -390,6 +404,7 @@ class SimConnection:
         buffer = bytearray(data)
         self.receiver.received(memoryview(buffer))
         buffer[:] = bytes([SPOILED]) * len(buffer)
+        self._network.delivered()
         self.far.arrived()
         self.resume()
 

@@ -6,6 +6,8 @@ Simulation of a tree of translators:
 - `cluster`: the servers.
 - `simulate`: `check_simulation`, which runs plans and shrinks a failing one.
 - `history`: the record of a run, and its invariants.
+- `paths`: the plans and the client for `linearizable=True`, which work on a whole directory tree.
+- `filesystem`: checks their fops against a sequential file system.
 
 Scenes, which are short scripts of puts, gets and faults:
 

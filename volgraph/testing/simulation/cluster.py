@@ -28,6 +28,7 @@ from volgraph.sharing.client import FailoverClient, OwnerClient
 from volgraph.sharing.fingerprint import described
 from volgraph.sharing.server import ControlServer
 from volgraph.translators import Client, Server
+from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.debug.delay_gen import DelayGen
 from volgraph.translators.storage.changelog import INDEXES
 from volgraph.translators.storage.memory import PAGE, Faults, Keep, Memory, MemoryStore
@@ -43,6 +44,8 @@ PORT = 24007
 DISK_BYTES = 1 << 30
 SICK_CALLS = 1000
 """The maximum number of calls that fail on a faulty disk."""
+IDLE_SECONDS = 0.2
+"""A fault that waits for packets strikes once the network has been idle for this time."""
 
 
 @attrs.define(eq=False)
@@ -71,7 +74,9 @@ class BrickHost:
         locks = 0 if self.node is None else self.node.locks.held + self.node.locks.waiting
         open_fds = sum(inode.open_fds for inode in (*store.inodes.values(), *store.unlinked.values()))
         listed = set().union(*(store.index[index] for index in INDEXES))
-        return LeftBehind(locks, open_fds, store.image(), store.marks(), frozenset(store.marks().keys() - listed))
+        unlisted = frozenset(store.marks().keys() - listed)
+        parked = frozenset(store.inodes.keys() - {inode.gfid for _, inode in store.walk()} - {PARKING_GFID})
+        return LeftBehind(locks, open_fds, store.image(), store.marks(), unlisted, parked)
 
     async def run(self, *, task_status: anyio.abc.TaskStatus[None]) -> None:
         """Serve until `kill` or `stop`."""
@@ -193,6 +198,7 @@ class Cluster:
         }
         self.servers: dict[str, BrickHost | InnerHost] = {**self.hosts, **self.inner}
         """All hosts except the clients. Each precedes the server above it."""
+        self.power_losses: list[float] = []
         self._latency: dict[tuple[str, str], float] = {}
         self._lives = count()
         """Numbers the client processes, so that each gets its own random seed.
@@ -256,6 +262,10 @@ class Cluster:
         happened: Counter[str] = Counter()
         for fault in sorted(faults, key=lambda each: each.when):
             await anyio.sleep(max(0.0, fault.when - anyio.current_time()))
+            if fault.after:
+                await self.network.wait_for_packets(fault.after, IDLE_SECONDS)
+            if fault.loses_power:
+                self.power_losses.append(anyio.current_time())
             hit = self.servers[fault.brick].running or fault.what is Go.RESTART
             if fault.what is Go.CLIENT_KILL:
                 hit = f"client-{fault.client}" in self._processes

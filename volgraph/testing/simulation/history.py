@@ -20,6 +20,7 @@ from volgraph.graph import Gfid
 from ..sweeps import invariants
 from ..sweeps.invariants import Image, Majority, Marks, Trial, explained
 from . import linearizability
+from .filesystem import FopRecord, anomalies
 from .linearizability import Operation
 from .plan import AFR, BRICK, UNDONE_BY, UNIFY, Do, Fault, Go, Tree, Workload
 
@@ -197,6 +198,7 @@ class LeftBehind:
     image: Image = attrs.field(factory=dict)
     marks: Marks = attrs.field(factory=dict)
     unlisted: frozenset[Gfid] = frozenset()
+    parked: frozenset[Gfid] = frozenset()
 
 
 @attrs.define
@@ -224,6 +226,13 @@ class History:
     seconds: float = 0.0
     cluster_type: type[Any] | None = attrs.field(default=None, kw_only=True)
     """The class that ran the plan. None means `Cluster`."""
+    linearizable: bool = attrs.field(default=False, kw_only=True)
+    """Whether the run is checked for linearizability. It then has `fops` instead of `events`."""
+    fops: list[FopRecord] = attrs.field(factory=list, kw_only=True)
+    power_losses: Sequence[float] = attrs.field(default=(), kw_only=True)
+    """The times at which bricks lost power."""
+    parked: Mapping[str, frozenset[Gfid]] = attrs.field(factory=dict, kw_only=True)
+    """For each brick, the objects without a name that it still stores after the heal."""
     _losses: Losses | None = None
 
     @property
@@ -259,7 +268,7 @@ class History:
         for number, steps in enumerate(self.workload):
             lines.append(f"client-{number}: " + "; ".join(map(str, steps)))
         lines.append("faults: " + ("; ".join(map(str, self.faults)) or "none"))
-        return "\n".join([*lines, *map(str, sorted(self.events, key=lambda event: event.called))])
+        return "\n".join([*lines, *map(str, sorted(self.events, key=lambda event: event.called)), *map(str, self.fops)])
 
 
 def failure_report(history: History) -> str:
@@ -272,10 +281,10 @@ def failure_report(history: History) -> str:
 def violations(history: History) -> list[str]:
     """Return every invariant violation of a run, each in the form "invariant: message"."""
     checks = {
-        "no-stale-reads": (blocks_are_linearizable, names_are_current),
+        "no-stale-reads": (blocks_are_linearizable, names_are_current, fops_are_linearizable),
         "sound-blame": (no_brick_blames_itself,),
         "differences-recorded": (differences_are_marked,),
-        "heal-converges": (copies_are_equal,),
+        "heal-converges": (copies_are_equal, everything_is_readable),
         "no-resurrection": (nothing_reappears,),
         "unique-gfids": (objects_are_in_one_place,),
         "unify-placement": (files_are_in_one_place,),
@@ -287,6 +296,17 @@ def violations(history: History) -> list[str]:
 
 
 # --- what clients observed -------------------------------------------------------------------------------------------
+
+
+def fops_are_linearizable(history: History) -> Iterator[str]:
+    """no-stale-reads: one sequential file system explains the results of all fops."""
+    torn = any(fault.keep == "torn" or (fault.what is Go.SICK and not fault.code) for fault in history.faults)
+    return anomalies(history.fops, history.power_losses, torn)
+
+
+def everything_is_readable(history: History) -> Iterator[str]:
+    """heal-converges: after the heal, no read fails."""
+    return (f"failed after the heal: {fop}" for fop in history.fops if fop.client == HEALER and fop.error)
 
 
 def blocks_are_linearizable(history: History) -> Iterator[str]:
@@ -419,7 +439,8 @@ def no_fd_is_left(history: History) -> Iterator[str]:
 
 def everything_ends(history: History) -> Iterator[str]:
     """bounded-time: every operation completes within a bounded virtual time."""
-    for event in history.events:
+    events: list[Event | FopRecord] = [*history.events, *history.fops]
+    for event in events:
         if event.returned - event.called > SECONDS_MAX:
             yield f"took too long: {event}"
 
@@ -462,8 +483,8 @@ def objects_are_in_one_place(history: History) -> Iterator[str]:
 
 
 def _mirrors(tree: Tree) -> Iterator[Tree]:
-    """Yield the afr nodes whose children are all bricks."""
-    if tree.type == AFR and all(child.type == BRICK for child in tree.children):
+    """Yield the afr nodes whose children are all bricks, and which decide by blame instead of by terms."""
+    if tree.type == AFR and not tree.writes_strictly and all(child.type == BRICK for child in tree.children):
         yield tree
     for below in (*tree.children, *filter(None, (tree.namespace,))):
         yield from _mirrors(below)
@@ -491,6 +512,9 @@ def copies_are_equal(history: History) -> Iterator[str]:
     for name, marks in sorted(history.marks.items()):
         if marks.keys() - left_alone.get(name, frozenset()):
             yield f"{name} still has pending counters: {dict(marks)}"
+    for name, parked in sorted(history.parked.items()):
+        if parked:
+            yield f"{name} still has parked objects: {', '.join(gfid.text for gfid in sorted(parked))}"
     _, wrong = view(history.tree, history.images, excused)
     yield from wrong
 

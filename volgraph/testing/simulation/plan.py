@@ -36,7 +36,9 @@ class Tree:
 
     For an afr, `quorum` is the quorum-type option, `strict` is strict-reads, and `laggard_timeout` and `replicate` are
     the options of those names. `namespace` is a unify's namespace child. For a custom translator, `make` is its class
-    and `options` holds its keyword arguments. A `served` node runs in its own server, on a host of the same name.
+    and `options` holds its keyword arguments, or the other options of an afr.
+
+    A `served` node runs in its own server, on a host of the same name.
     """
 
     name: str
@@ -83,6 +85,11 @@ class Tree:
         everything = (*self.children, *filter(None, (self.namespace,)))
         return (self.strict or self.type != AFR) and all(below.reads_strictly for below in everything)
 
+    @property
+    def writes_strictly(self) -> bool:
+        """Whether this node is an afr with strict-writes."""
+        return self.type == AFR and bool(dict(self.options).get("strict_writes"))
+
     def __str__(self) -> str:
         if self.type == BRICK:
             return self.name
@@ -93,6 +100,8 @@ class Tree:
             inside += f"; laggards after {self.laggard_timeout:g} s"
         if self.replicate:
             inside += f"; copies {self.replicate}"
+        if self.writes_strictly:
+            inside += "; strict writes"
         strict = "strict " if self.strict else ""
         return f"{'served ' if self.served else ''}{strict}{self.type.rpartition('/')[2]} {self.name}({inside})"
 
@@ -109,9 +118,11 @@ def afr(
     strict: bool = False,
     laggard_timeout: float = 0.0,
     replicate: str = "",
+    **options: Any,
 ) -> Tree:
-    """Return a mirror of the children. The keywords set the corresponding options of cluster/afr."""
-    return Tree(name, AFR, children, quorum, None, strict, laggard_timeout, replicate)
+    """Return a mirror of the children. The keywords set options of cluster/afr; `strict` is strict-reads."""
+    quorum, strict = options.pop("quorum_type", quorum), options.pop("strict_reads", strict)
+    return Tree(name, AFR, children, quorum, None, strict, laggard_timeout, replicate, options=(*options.items(),))
 
 
 def unify(name: str, *children: Tree, namespace: Tree) -> Tree:
@@ -144,6 +155,7 @@ def build(tree: Tree, leaf: Callable[[str], Translator]) -> Translator:
             strict_reads=tree.strict,
             laggard_timeout=tree.laggard_timeout,
             replicate=tree.replicate,
+            **dict(tree.options),
         )
     if tree.type == UNIFY and tree.namespace is not None:
         return Unify(tree.name, children, namespace=build(tree.namespace, leaf), scheduler="rr")
@@ -166,18 +178,35 @@ class Do(Enum):
     UNLINK = "unlink"
     RENAME = "rename"
     SYNC = "sync"
-    """fsync of a file, followed by fsync of its directory."""
+    """fsync of a file, followed by fsync of its directory. In a check of linearizability, fsync of one object."""
+    MKDIR = "mkdir"
+    RMDIR = "rmdir"
+    LINK = "link"
+    LIST = "list"
+    CHMOD = "chmod"
+    STAT = "stat"
+    HEAL = "heal"
+
+
+BASIC = (Do.CREATE, Do.WRITE, Do.READ, Do.LOOKUP, Do.UNLINK, Do.RENAME, Do.SYNC)
+"""The other steps need a simulation with `linearizable=True`."""
 
 
 @attrs.frozen
 class Step:
-    """One client operation, preceded by `pause` seconds. `block` is for reads and writes, `target` for renames."""
+    """One client operation, preceded by `pause` seconds. `block` is for reads and writes, `target` for renames.
+
+    In a check of linearizability, `name` and `target` are paths, and the pause counts from the previous step's start.
+    With `sync`, the client then fsyncs what it has changed. With `cached`, it reuses the gfids that the paths last had.
+    """
 
     pause: float
     do: Do
     name: bytes
     block: int = 0
     target: bytes = b""
+    sync: bool = False
+    cached: bool = False
 
     def __str__(self) -> str:
         about = f" block {self.block}" if self.do in (Do.READ, Do.WRITE) else ""
@@ -224,6 +253,9 @@ class Fault:
     `SICK`, every `every`-th call to the disk fails with errno `code`, or writes are short if `code` is 0. `seconds` is
     the skew of a brick's wall clock, how long a killed client stays offline, or the length of a delay. `brick` may also
     name a served node.
+
+    With `after`, the fault and all later ones wait until the network has delivered that many more packets, or has been
+    idle for a moment. That places it inside an operation, however long the operation takes.
     """
 
     when: float
@@ -234,6 +266,7 @@ class Fault:
     keep: Keep = "all"
     every: int = 1
     code: int = 0
+    after: int = 0
 
     @property
     def loses_power(self) -> bool:
@@ -252,6 +285,8 @@ class Fault:
             about = f" keeping {self.keep}"
         elif self.what is Go.SICK:
             about = f", every {self.every}. call {errno.errorcode.get(self.code, 'short')}"
+        if self.after:
+            about += f" after {self.after} packets"
         return f"at {self.when:.3f} s {self.what.value} {whom}{about}"
 
 

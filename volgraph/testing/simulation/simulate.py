@@ -14,6 +14,8 @@ import errno
 import os
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import accumulate
 from typing import Any, TypeAlias
 from zlib import crc32
 
@@ -32,8 +34,10 @@ from ..runtime.transcript import note
 from ..sweeps.invariants import as_if_whole
 from .cluster import Cluster
 from .history import HEALER, KILLED, SECONDS_MAX, Event, History, LeftBehind, failure_report, same, violations
+from .paths import PathWorker, draw_outages, draw_path_workload
 from .plan import (
     AFR,
+    BASIC,
     BLOCK_BYTES,
     BLOCKS,
     BRICK,
@@ -55,6 +59,9 @@ SETTLE_SECONDS = 120.0
 """Long enough for both ends of every dead connection to time out."""
 HEAL_ROUNDS_MAX = 10
 HEAL_PAUSE_SECONDS = 30.0
+TASKS_PER_CLIENT = 2
+RECONNECT_SECONDS = 0.05
+"""In a check of linearizability, outages follow each other faster than a client reconnects by default."""
 
 
 @attrs.define
@@ -76,6 +83,7 @@ def check_simulation(
     *,
     workload: Workload | None = None,
     faults: Sequence[Fault] | None = None,
+    linearizable: bool = False,
     backend: str = "asyncio",
     examples: int = 20,
     seed: int = 0,
@@ -87,6 +95,9 @@ def check_simulation(
 
     Each of the `examples` runs draws its own workload, faults and task order, unless `workload` or `faults` is given.
     Raise `CheckFailed` with the smallest failing plan found. `replay` is the seed of one run.
+
+    With `linearizable`, three clients work on a whole directory tree, and outages follow each other without time for a
+    heal. One sequential file system must explain all results. A mirror needs strict-writes and strict-reads to pass.
     """
     __tracebackhide__ = True
     search, stats = _options.search(examples, seed, replay), SimulationStats()
@@ -97,14 +108,17 @@ def check_simulation(
     if search.replay and not search.replay.removeprefix("-").isdecimal():
         raise ValueError(f"replay: {search.replay!r} is not the number of a run")
     first = search.seed * search.examples
+    new_workload = draw_path_workload if linearizable else draw_workload
+    new_faults = draw_outages if linearizable else draw_faults
     for number in [int(search.replay)] if search.replay else range(first, first + search.examples):
-        steps = draw_workload(number) if workload is None else workload
+        steps = new_workload(number) if workload is None else workload
+        planned = new_faults(number, tree) if faults is None else faults
         with quiet():
-            history = simulate(tree, steps, draw_faults(number, tree) if faults is None else faults, number, backend)
+            history = simulate(tree, steps, planned, number, backend, linearizable=linearizable)
             if violations(history):
                 raise CheckFailed(shrunk_report(history), str(number), replay_call("check_simulation", str(number)))
         stats.runs += 1
-        stats.acknowledged += sum(event.acked for event in history.events)
+        stats.acknowledged += sum(event.acked for event in history.events) + sum(not fop.error for fop in history.fops)
         stats.faults += history.happened
     return stats
 
@@ -116,16 +130,22 @@ def simulate(
     seed: int = 0,
     backend: str = "asyncio",
     cluster_type: type[Cluster] = Cluster,
+    *,
+    linearizable: bool = False,
 ) -> History:
     """Run a simulation and return its history. Equal arguments give equal histories and traces, on every machine.
 
     An exception that propagates (`SimDeadlock`, `SimLivelock` or a bug) carries the plan as a note.
     """
-    history = History(seed, backend, tree, workload, faults, cluster_type=cluster_type)
+    if not linearizable and any(step.do not in BASIC for steps in workload for step in steps):
+        raise ValueError("the workload has steps that need linearizable=True")
+    history = History(seed, backend, tree, workload, faults, cluster_type=cluster_type, linearizable=linearizable)
 
     async def main() -> None:
         async with anyio.create_task_group() as tasks:
             cluster = cluster_type(tree, seed, tasks)
+            if linearizable:
+                cluster.link_options = {"reconnect_interval": RECONNECT_SECONDS, **cluster.link_options}
             await cluster.start()
             await _under_faults(cluster, history)
             await cluster.recover()
@@ -136,6 +156,8 @@ def simulate(
             healed = _as_if_whole({name: host.left() for name, host in cluster.hosts.items()})
             history.images = {name: left.image for name, left in healed.items()}
             history.marks = {name: left.marks for name, left in healed.items()}
+            history.parked = {name: left.parked for name, left in healed.items()}
+            history.power_losses = cluster.power_losses
 
     try:
         finished = run(main, seed, backend)
@@ -151,7 +173,9 @@ async def _under_faults(cluster: Cluster, history: History) -> None:
     async with anyio.create_task_group() as clients:
         clients.start_soon(_suffer, cluster, history)
         for number, steps in enumerate(history.workload):
-            clients.start_soon(_client, cluster, history, f"client-{number}", steps)
+            clients.start_soon(
+                _path_client if history.linearizable else _client, cluster, history, f"client-{number}", steps
+            )
 
 
 async def _suffer(cluster: Cluster, history: History) -> None:
@@ -171,6 +195,27 @@ async def _client(cluster: Cluster, history: History, name: str, steps: Sequence
                 await worker.make(left.popleft())
 
 
+async def _path_client(cluster: Cluster, history: History, name: str, steps: Sequence[Step]) -> None:
+    """Like `_client`, but start each step at a fixed time, even if the previous one is still running."""
+    left = deque(zip(accumulate(step.pause for step in steps), steps, strict=True))
+
+    async def work(worker: PathWorker) -> None:
+        while left:
+            upcoming = left[0]
+            await anyio.sleep_until(upcoming[0])
+            if left and left[0] is upcoming:
+                with anyio.move_on_after(GIVE_UP_SECONDS):
+                    await worker.make(left.popleft()[1])
+
+    while left:
+        async with cluster.process(name) as graph, anyio.create_task_group() as tasks:
+            with suppress(OSError):  # the steps record that the volume is down
+                await graph.up(CONNECT_SECONDS)
+            worker = PathWorker(name, graph, history.fops)
+            for _ in range(TASKS_PER_CLIENT):
+                tasks.start_soon(work, worker)
+
+
 async def _heal_and_read(cluster: Cluster, history: History) -> None:
     """Heal the afrs bottom-up until a heal makes no more progress, then read everything through the top node."""
     async with cluster.client(HEALER) as graph:
@@ -179,10 +224,15 @@ async def _heal_and_read(cluster: Cluster, history: History) -> None:
         mirrors = find_all((node for each in graphs for node in each.nodes), SelfHealing)
         for _ in range(HEAL_ROUNDS_MAX):
             before = history.split
-            history.heal_left, history.split = await _heal(mirrors)
+            # A scrub would repair copies that differ although they are clean, and so hide the bug.
+            history.heal_left, history.split = await _heal(mirrors, verify=not history.linearizable)
             if not history.heal_left and history.split == before:  # any split-brain that remains needs an operator
                 break
             await anyio.sleep(HEAL_PAUSE_SECONDS)
+        if history.linearizable:
+            with anyio.move_on_after(GIVE_UP_SECONDS):
+                await PathWorker(HEALER, graph, history.fops).read_tree()
+            return
         worker = Worker(HEALER, graph, history.events)
         for name in NAMES:
             await worker.make(Step(0.0, Do.LOOKUP, name))
@@ -190,7 +240,7 @@ async def _heal_and_read(cluster: Cluster, history: History) -> None:
                 await worker.make(Step(0.0, Do.READ, name, block))
 
 
-async def _heal(mirrors: Mapping[Translator, SelfHealing]) -> tuple[str, dict[str, frozenset[Gfid]]]:
+async def _heal(mirrors: Mapping[Translator, SelfHealing], verify: bool) -> tuple[str, dict[str, frozenset[Gfid]]]:
     """Heal each afr once.
 
     Return why something could not be healed (or ""), and for each afr the objects in split-brain and those blocked by
@@ -201,7 +251,7 @@ async def _heal(mirrors: Mapping[Translator, SelfHealing]) -> tuple[str, dict[st
         with anyio.move_on_after(GIVE_UP_SECONDS) as limit:
             try:
                 await mirror.idle()
-                report = await mirror.heal(HealRequest(verify=True))
+                report = await mirror.heal(HealRequest(verify=verify))
             except OSError as error:
                 left.append(f"{node.name}: {error}")
             else:
@@ -386,7 +436,15 @@ class _Search:
         self.runs_left -= 1
         best = self.best
         try:
-            tried = simulate(best.tree, workload, faults, best.seed, best.backend, best.cluster_type or Cluster)
+            tried = simulate(
+                best.tree,
+                workload,
+                faults,
+                best.seed,
+                best.backend,
+                best.cluster_type or Cluster,
+                linearizable=best.linearizable,
+            )
         except Exception:  # this smaller plan fails in a different way
             return False
         if not self.fails(tried):
@@ -443,6 +501,8 @@ def code(history: History) -> str:
     lines += [f"    seed={history.seed},", f"    backend={history.backend!r},"]
     if history.cluster_type is not None and history.cluster_type is not Cluster:
         lines.append(f"    cluster_type={history.cluster_type.__name__},")
+    if history.linearizable:
+        lines.append("    linearizable=True,")
     return "\n".join([*lines, ")"])
 
 
@@ -460,6 +520,7 @@ def tree_code(tree: Tree) -> str:
     defaults = attrs.fields_dict(Tree)
     options = ("quorum", "strict", "laggard_timeout", "replicate") if tree.type == AFR else ()
     words += [f"{name}={value!r}" for name in options if (value := getattr(tree, name)) != defaults[name].default]
+    words += [f"{name}={value!r}" for name, value in tree.options]
     return f"{tree.type.rpartition('/')[2]}({', '.join(words)})"
 
 

@@ -129,7 +129,6 @@ class Stage(Cluster):
         self.factory = factory
         self.store = store
         self.strict = True
-        self._losses: list[float] = []
 
     def client(self, host: str, **options: Any) -> Any:
         return self._store(host)
@@ -160,7 +159,7 @@ class Stage(Cluster):
             store = await opened.connected()
             for key in keys:
                 done.append(await self._read_at_last(store, key))
-        return Played(done, {name: await self._look(name) for name in self.hosts}, self.strict, self._losses)
+        return Played(done, {name: await self._look(name) for name in self.hosts}, self.strict, self.power_losses)
 
     async def _work(self, client: str, left: deque[tuple[Line, str | None]], done: list[Done]) -> None:
         """Run one client's lines. If its process is killed, a new process continues with the next line."""
@@ -201,7 +200,7 @@ class Stage(Cluster):
             case "dies" if host is None:
                 self.kill_client(line.who, AWAY_SECONDS)
             case "power" if host is not None:
-                self._losses.append(anyio.current_time())
+                self.power_losses.append(anyio.current_time())
                 await host.kill("synced")
             case "dies" if host is not None:
                 await host.kill("all")

@@ -25,7 +25,7 @@ from hypothesis import strategies as st
 
 from volgraph.translators.storage.memory import Keep
 
-from .plan import BETWEEN, BLOCKS, CRASHES, DELAYS, NAMES, Do, Fault, Go, Step, Tree, afr, brick, unify
+from .plan import BASIC, BETWEEN, BLOCKS, CRASHES, DELAYS, NAMES, Do, Fault, Go, Step, Tree, afr, brick, unify
 from .scene import CLIENTS, OF_CONNECTIONS, OF_DISKS, OPERATIONS, disks_of
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ def steps() -> SearchStrategy[Step]:
     return st.builds(
         lambda pause, do, name, block, target: Step(pause, do, name, block, target if do is Do.RENAME else b""),
         st.sampled_from((0.0, 0.01, 1.0, 10.0)),
-        st.sampled_from(Do),
+        st.sampled_from(BASIC),
         st.sampled_from(NAMES),
         st.integers(0, BLOCKS - 1),
         st.sampled_from(NAMES),

@@ -1,0 +1,305 @@
+"""Random plans on a whole directory tree, for the check of linearizability, and the client that runs them."""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from posixpath import dirname, join, split
+from typing import Any
+
+import anyio
+import attrs
+
+from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Iatt, Loc, NewAttributes, fail
+from volgraph.graph.admin import SelfHealing, find_all
+from volgraph.graph.healing import HealRequest
+
+from ..payloads import payload
+from ..runtime.transcript import note
+from .filesystem import MISSING, MODE, FopRecord, Key
+from .plan import BLOCK_BYTES, BLOCKS, CRASHES, NAMES, Do, Fault, Go, Step, Tree, Workload
+
+# --- random plans -----------------------------------------------------------------------------------------------------
+# A plan consists of periods. Each begins with a new set of outages. Then the clients run a few steps at nearly the same
+# time, and a fault may interrupt them.
+
+PERIODS = 16
+PERIOD_SECONDS = 2.0
+CLIENTS = 3
+DIRECTORY_NAMES = (b"d", b"e", b"f")
+CONTENTS = (Do.WRITE,) * 4 + (Do.READ,) * 4 + (Do.CHMOD, Do.STAT)
+FILES = (Do.CREATE, Do.LINK, Do.UNLINK, Do.RENAME, Do.RENAME, Do.LOOKUP, Do.LIST, Do.LIST)
+DIRECTORIES = (Do.MKDIR, Do.MKDIR, Do.RMDIR, Do.RMDIR, Do.RENAME, Do.RENAME, Do.RENAME, Do.LIST, Do.LIST)
+MIXES = (CONTENTS, (*FILES, Do.WRITE, Do.READ), (*DIRECTORIES, Do.CREATE), CONTENTS + FILES + DIRECTORIES)
+"""Each run uses one mix, because most bugs need several similar steps in a row."""
+
+
+def draw_path_workload(seed: int) -> Workload:
+    """Return random steps for three clients. Most would succeed if all earlier ones did."""
+    rng = random.Random(f"{seed}/paths")
+    mix, synced = rng.choice(MIXES), rng.choice((0.2, 0.9))
+    setup = {b"d": Do.MKDIR, b"e": Do.MKDIR, b"d/x": Do.CREATE}
+    paths = {b"", *setup}
+    workload: list[list[Step]] = [[] for _ in range(CLIENTS)]
+    workload[0] += [Step(0.3, do, path, sync=True) for path, do in setup.items()]
+    for period in range(1, PERIODS + 1):
+        when = (period + 0.5) * PERIOD_SECONDS
+        for _ in range(rng.randint(1, 5)):
+            steps = rng.choice(workload)
+            do, path, target = _draw_operation(rng, Do.HEAL if rng.random() < 0.05 else rng.choice(mix), mix, paths)
+            pause = abs(round(when - sum(step.pause for step in steps), 3))
+            block, sync, cached = rng.randrange(BLOCKS), rng.random() < synced, rng.random() < 0.5
+            steps.append(Step(pause, do, path, block if do is Do.WRITE else 0, target, sync, cached))
+            when += rng.choice((0.0, 0.003, 0.02, 0.15))
+    return workload
+
+
+def _draw_operation(rng: random.Random, do: Do, mix: tuple[Do, ...], paths: set[bytes]) -> tuple[Do, bytes, bytes]:
+    """Choose the path and the target of a step, and update `paths` as if it succeeded."""
+    files = sorted(path for path in paths if path.endswith(NAMES))
+    directories = sorted(paths.difference(files))
+    if do in (Do.LIST, Do.HEAL):
+        return do, rng.choice(directories) if do is Do.LIST else b"", b""
+    takes_either = do in (Do.RENAME, Do.CHMOD, Do.STAT, Do.LOOKUP) and Do.MKDIR in mix
+    is_dir = do in (Do.MKDIR, Do.RMDIR) or (takes_either and rng.random() < 0.7)
+    existing = directories[1:] if is_dir else files
+    new = join(rng.choice(directories), rng.choice(DIRECTORY_NAMES if is_dir else NAMES))
+    if do in (Do.CREATE, Do.MKDIR) or not existing:
+        paths.add(new)
+        return Do.MKDIR if is_dir else Do.CREATE, new, b""
+    path, parents = rng.choice(existing), set(map(dirname, paths))
+    if do is Do.LINK:
+        paths.add(new)
+    elif do in (Do.UNLINK, Do.RMDIR) and path not in parents:
+        paths.remove(path)
+    elif do is Do.RENAME and new not in parents and not new.startswith(path):
+        moved = {each for each in paths if each.startswith(path)}
+        paths -= moved
+        paths |= {new + each.removeprefix(path) for each in moved}
+    return do, path, new if do in (Do.LINK, Do.RENAME) else b""
+
+
+def draw_outages(seed: int, tree: Tree, interrupt: bool = True) -> list[Fault]:
+    """Return rolling outages of a minority of the servers, which leave no time for a heal.
+
+    With `interrupt`, further faults strike in the middle of the steps, and bricks lose power in a third of the plans.
+    """
+    rng = random.Random(f"{seed}/outages")
+    servers, loses_power = sorted(tree.servers()), interrupt and rng.random() < 1 / 3
+    faults: list[Fault] = []
+    cut: set[tuple[str, int]] = set()
+    killed: list[str] = []
+
+    def minority() -> list[str]:
+        return rng.sample(servers, (len(servers) - 1) // 2 if rng.random() < 0.8 else 0)
+
+    for period in range(1, PERIODS + 1):
+        start = period * PERIOD_SECONDS
+        views = [minority()] * CLIENTS if rng.random() < 0.6 else [minority() for _ in range(CLIENTS)]
+        offline = {(server, client) for client, view in enumerate(views) for server in view}
+        faults += [Fault(start, what, *link) for link in sorted(offline - cut) for what in (Go.PARTITION, Go.CUT)]
+        faults += [Fault(start, Go.MEND, *link) for link in sorted(cut - offline)]
+        faults += [Fault(start, Go.RESTART, server) for server in killed]
+        sudden = _draw_interruption(rng, start, servers, loses_power) if interrupt and rng.random() < 0.7 else []
+        faults += sudden
+        cut = offline | {(fault.brick, fault.client) for fault in sudden if fault.what is Go.PARTITION}
+        killed = [fault.brick for fault in sudden if fault.what is Go.KILL]
+    return faults
+
+
+def _draw_interruption(rng: random.Random, start: float, servers: list[str], loses_power: bool) -> list[Fault]:
+    """Return faults that strike during the steps of a period, or during the heal that precedes them."""
+    when = start + (PERIOD_SECONDS / 2 if rng.random() < 0.85 else 0.0)
+    victims = rng.sample(servers, rng.choice((1, rng.randint(1, len(servers)))))
+    if rng.random() < (0.5 if loses_power else 0.1):
+        faults = [Fault(when, Go.KILL, name, keep=rng.choice(CRASHES) if loses_power else "all") for name in victims]
+    else:
+        # The victims lose the requests and replies of one round trip, which the other servers complete.
+        clients = rng.sample(range(CLIENTS), rng.randint(1, CLIENTS))
+        faults = [Fault(when, Go.PARTITION, name, client) for name in victims for client in clients]
+        endings = [attrs.evolve(fault, what=Go.CUT) for fault in faults]
+        if rng.random() < 0.5:
+            endings = [Fault(when, Go.CLIENT_KILL, victims[0], client, 0.1) for client in clients]
+        faults += [attrs.evolve(endings[0], after=2 * len(servers)), *endings[1:]]
+    return [attrs.evolve(faults[0], after=1 + int(rng.expovariate(1 / (25 * len(servers))))), *faults[1:]]
+
+
+# --- the client -------------------------------------------------------------------------------------------------------
+
+INITIAL_MODE = 0o777
+LISTING_BYTES = 1 << 16
+
+
+class PathWorker:
+    """Executes the steps of one client process, and records each fop."""
+
+    def __init__(self, name: str, graph: Graph, fops: list[FopRecord]) -> None:
+        self._name, self._graph, self._top, self._fops = name, graph, graph.top, fops
+        self._call = Call(client=name, lk_owner=name.encode())
+        self._gfids: dict[bytes, Gfid] = {}
+        """What each path led to when this process last used it."""
+
+    async def make(self, step: Step) -> None:
+        with suppress(OSError):  # the record has the error
+            changed = await self._execute(step)
+            for gfid in dict.fromkeys(changed if step.sync or step.do is Do.SYNC else ()):
+                await self._sync(gfid)
+
+    async def read_tree(self, directory: Gfid = ROOT_GFID, ancestors: tuple[Gfid, ...] = ()) -> None:
+        """Read every entry, mode and block below a directory."""
+        with suppress(OSError):
+            for name in await self._list(directory):
+                gfid = await self._lookup((directory, name))
+                if not self._is_dir(gfid):
+                    await self._read(gfid)
+                elif gfid not in ancestors:
+                    await self.read_tree(gfid, (*ancestors, gfid))
+
+    async def _execute(self, step: Step) -> list[Gfid]:
+        """Return the objects that have to be synced to make the step durable."""
+        if step.do in (Do.LOOKUP, Do.CREATE, Do.MKDIR, Do.UNLINK, Do.RMDIR, Do.RENAME):
+            return await self._execute_on_entry(step, await self._entry(step.name, step.cached))
+        gfid = await self._resolve(step.name, step.cached)
+        match step.do:
+            case Do.LINK:
+                entry = await self._entry(step.target, step.cached)
+                with self._record(Do.LINK, gfid=gfid, entry=entry):
+                    await self._top.link(self._call, Loc(gfid), _loc(entry))
+                return [entry[0]]
+            case Do.WRITE:
+                await self._write(gfid, step.block)
+            case Do.CHMOD:
+                mode = len(self._fops) % INITIAL_MODE
+                with self._record(Do.CHMOD, gfid=gfid, values={MODE: b"%o" % mode}):
+                    await self._top.setattr(self._call, Loc(gfid), NewAttributes(mode=mode))
+            case Do.READ:
+                await self._read(gfid)
+            case Do.STAT:
+                with self._record(Do.STAT, gfid=gfid) as fop:
+                    fop.values = _mode((await self._top.stat(self._call, Loc(gfid))).iatt)
+            case Do.LIST:
+                await self._list(gfid)
+            case Do.HEAL:
+                for mirror in find_all(self._graph.nodes, SelfHealing).values():
+                    with self._record(Do.HEAL):
+                        await mirror.heal(HealRequest())
+        return [gfid] if step.do in (Do.WRITE, Do.CHMOD, Do.SYNC) else []
+
+    async def _execute_on_entry(self, step: Step, entry: Key) -> list[Gfid]:
+        match step.do:
+            case Do.LOOKUP:
+                self._gfids[step.name] = await self._lookup(entry)
+                return []
+            case Do.RENAME:
+                target = await self._entry(step.target, step.cached)
+                with self._record(Do.RENAME, entry=entry, target=target):
+                    await self._top.rename(self._call, _loc(entry), _loc(target))
+                return [entry[0], target[0]]
+            case Do.UNLINK | Do.RMDIR:
+                with self._record(step.do, entry=entry):
+                    await (self._top.rmdir if step.do is Do.RMDIR else self._top.unlink)(self._call, _loc(entry))
+            case _:
+                self._gfids[step.name] = await self._create(step.do, entry)
+        return [entry[0]]
+
+    @contextmanager
+    def _record(self, do: Do, **fields: Any) -> Iterator[FopRecord]:
+        fop = FopRecord(self._name, do, anyio.current_time(), **fields)
+        self._fops.append(fop)
+        try:
+            yield fop
+            fop.error = ""
+        except OSError as error:
+            fop.error = errno.errorcode.get(error.errno or 0, repr(error))
+            if fop.error in MISSING:
+                self._gfids.clear()
+            raise
+        finally:
+            fop.returned = anyio.current_time()
+            note(str(fop))
+
+    @contextmanager
+    def _fd(self, gfid: Gfid, is_dir: bool = False) -> Iterator[Fd]:
+        fd = Fd(gfid, os.O_RDONLY if is_dir else os.O_RDWR, is_dir=is_dir)
+        try:
+            yield fd
+        finally:
+            self._top.release(fd)
+
+    def _is_dir(self, gfid: Gfid) -> bool:
+        return gfid == ROOT_GFID or any(fop.do is Do.MKDIR and fop.gfid == gfid for fop in self._fops)
+
+    async def _entry(self, path: bytes, cached: bool) -> Key:
+        parent, name = split(path)
+        return await self._resolve(parent, cached), name
+
+    async def _resolve(self, path: bytes, cached: bool) -> Gfid:
+        if not path.strip(b"/"):
+            return ROOT_GFID
+        if not cached or path not in self._gfids:
+            self._gfids[path] = await self._lookup(await self._entry(path, cached))
+        return self._gfids[path]
+
+    async def _lookup(self, entry: Key) -> Gfid:
+        with self._record(Do.LOOKUP, entry=entry) as fop:
+            iatt = (await self._top.lookup(self._call, _loc(entry))).iatt
+            fop.gfid, fop.values = iatt.gfid, _mode(iatt)
+        return iatt.gfid
+
+    async def _create(self, do: Do, entry: Key) -> Gfid:
+        gfid = self._graph.seams.new_gfid()
+        call = self._call.with_xdata({"gfid-req": gfid})
+        with self._record(do, gfid=gfid, entry=entry):
+            if do is Do.MKDIR:
+                await self._top.mkdir(call, _loc(entry), INITIAL_MODE, 0)
+            else:
+                with self._fd(gfid) as fd:
+                    await self._top.create(call, _loc(entry), fd.flags | os.O_CREAT | os.O_EXCL, INITIAL_MODE, 0, fd)
+        return gfid
+
+    async def _write(self, gfid: Gfid, block: int) -> None:
+        label = b"w%d:" % len(self._fops)
+        data = label + payload(BLOCK_BYTES - len(label), len(self._fops))
+        with self._record(Do.WRITE, gfid=gfid, values={b"%d" % block: data}), self._fd(gfid) as fd:
+            await self._top.open(self._call, Loc(gfid), fd.flags, fd)
+            reply = await self._top.writev(self._call, fd, data, block * BLOCK_BYTES, fd.flags)
+            if reply.count < BLOCK_BYTES:
+                raise fail(errno.EIO, f"only {reply.count} of {BLOCK_BYTES} bytes were written")
+
+    async def _read(self, gfid: Gfid) -> None:
+        with self._record(Do.READ, gfid=gfid) as fop, self._fd(gfid) as fd:
+            await self._top.open(self._call, Loc(gfid), fd.flags, fd)
+            data = bytes((await self._top.readv(self._call, fd, BLOCKS * BLOCK_BYTES, 0)).data)
+            for block in range(BLOCKS):
+                value = data[block * BLOCK_BYTES :][:BLOCK_BYTES]
+                fop.values[b"%d" % block] = value if any(value) else None
+
+    async def _list(self, gfid: Gfid) -> list[bytes]:
+        with self._record(Do.LIST, gfid=gfid) as fop, self._fd(gfid, is_dir=True) as fd:
+            await self._top.opendir(self._call, Loc(gfid), fd)
+            reply = await self._top.readdirp(self._call, fd, LISTING_BYTES, 0)
+            fop.values = {entry.name: entry.gfid for entry in reply.entries}
+        return sorted(fop.values)
+
+    async def _sync(self, gfid: Gfid) -> None:
+        with self._record(Do.SYNC, gfid=gfid), self._fd(gfid, self._is_dir(gfid)) as fd:
+            if fd.is_dir:
+                await self._top.opendir(self._call, Loc(gfid), fd)
+                await self._top.fsyncdir(self._call, fd)
+            else:
+                await self._top.open(self._call, Loc(gfid), fd.flags, fd)
+                await self._top.fsync(self._call, fd)
+
+
+def _loc(entry: Key) -> Loc:
+    return Loc(parent=entry[0], name=entry[1])
+
+
+def _mode(iatt: Iatt) -> dict[bytes, bytes | None]:
+    mode = iatt.mode & 0o777
+    if iatt.gfid == ROOT_GFID:  # no step has set its initial mode
+        return {}
+    return {MODE: None if mode == INITIAL_MODE else b"%o" % mode}
