@@ -127,8 +127,11 @@ def lacks_holder(record: Record, participants: int, replicas: int) -> bool:
 
 
 def readable(copies: Copies, replicas: int, is_dir: bool) -> frozenset[int]:
-    """Return the copies that may be read. A directory must be settled, since a removed one is dirty on a majority."""
-    found = current(copies) if has_quorum(copies, replicas) else frozenset()
+    """Return the copies that may be read. A directory must be settled, since a removed one is dirty on a majority.
+
+    Replies from all replicas do not make up for missing votes: disks may be filled and replaced between the replies.
+    """
+    found = current(copies) if is_majority(sum(map(votes, copies.values())), replicas) else frozenset()
     return found if not is_dir or is_majority(len(found), replicas) else frozenset()
 
 
