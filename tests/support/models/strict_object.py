@@ -1,0 +1,568 @@
+"""A model of one object under `strict-writes`. Its clients decide by calling the product's `strict.rules`.
+
+A step is one message at one replica, one decision of a client, or one fault. Any request or reply may be lost, and any
+client may die. A client may take a lock that another holds. This means that the holder's link broke: the holder does
+not know yet, and continues with its other replicas. The number of changes, reads and faults is unlimited, because terms
+and contents are renamed after each step.
+
+Contents are histories: a string that starts with another contains all its writes. A write to other contents than the
+client expects gives `GARBAGE`, as does half an overwrite. An absent copy is a placeholder that no client has reached.
+
+Not modelled: directories, concurrent changes under one hold, and the loss of a majority of the disks. A copy has at
+most two unsynced writes and one unsynced record.
+"""
+
+from bisect import bisect
+from collections import Counter
+from functools import cache, lru_cache
+from itertools import combinations, permutations, product
+from typing import NamedTuple
+
+import attrs
+
+from volgraph.translators.cluster.afr.strict import rules
+from volgraph.translators.cluster.afr.strict.rules import Action, Copy, Record
+from volgraph.translators.common.parking import Request
+
+GARBAGE = "!"
+REPLICAS, WRITERS, READER = "abcdefg", "XYZ", "R"
+
+LOST_CHANGE = "a change that was acknowledged or read is lost"
+STALE_READ = "a strict read returns old or torn contents"
+DIVERGED = "a hold uses copies that differ"
+SPLIT_BRAIN = "clean copies of one term differ"
+SPOILED_MAJORITY = "a recovery blocks a majority of the replicas that it holds"
+UNAVAILABLE = "a majority cannot serve"
+
+# --- state ------------------------------------------------------------------------------------------------------------
+
+
+class Disk(NamedTuple):
+    """One replica. A power loss may bring back any of `old_records`, with any of `old_data`."""
+
+    copy: Copy
+    data: str
+    old_records: tuple[Record, ...] = ()
+    old_data: tuple[str, ...] = ()
+
+
+class Link(NamedTuple):
+    """A writer's relation to one replica."""
+
+    live: bool = False  # the writer believes that it has the lock
+    locked: bool = False  # it has the lock; no decision may depend on this
+    seen: Copy = Copy()
+    left_out: bool = False
+    stored: bool = False  # the writer has sent a record or a change
+    due: tuple[bool, ...] = ()  # for each of the writer's rounds, whether the replica has yet to reply
+
+
+class Writer(NamedTuple):
+    """A client that takes locks, in order to change, heal or read."""
+
+    links: tuple[Link, ...]
+    phase: str = "idle"  # then "locking", and "sending" or "open"
+    rounds: tuple[str, ...] = ()  # the requests that remain
+    stamp: tuple[Record, ...] = ()  # the record of the term that is beginning, if any
+    value: str = ""
+    base: str = ""  # the contents that a write is meant for, or `State.known` when a read began
+
+    def members(self):
+        return {at: link.seen for at, link in enumerate(self.links) if link.live and not link.left_out}
+
+    def with_links(self, replicas, **changes):
+        links = (link._replace(**changes) if at in replicas else link for at, link in enumerate(self.links))
+        return self._replace(links=tuple(links))
+
+
+class Probe(NamedTuple):
+    """What the reader knows about one replica. Each tuple has at most one item."""
+
+    cached_term: tuple[int, ...] = ()
+    data: str = ""
+    reply: tuple[Copy, ...] = ()
+
+
+class State(NamedTuple):
+    disks: tuple[Disk, ...]
+    writers: tuple[Writer, ...]
+    probes: tuple[Probe, ...]
+    known: str = "a"  # the latest contents that were acknowledged or read; only the checks use it
+    known_at_read: str = ""  # its value when the current read without a lock began
+    error: str = ""
+
+    def with_disk(self, at, disk):
+        return State(put(self.disks, at, disk), *self[1:])
+
+    def with_writer(self, who, writer):
+        return State(self.disks, put(self.writers, who, writer), *self[2:])
+
+    def with_probe(self, at, **changes):
+        return self._replace(probes=put(self.probes, at, self.probes[at]._replace(**changes)))
+
+    def observe(self, value):
+        """Return `value` to a caller. All that callers see must form one history."""
+        if value.startswith(self.known):
+            return self._replace(known=value)
+        return self if self.known.startswith(value) else self._replace(error=LOST_CHANGE)
+
+    def terms(self):
+        """Return all terms that are in use."""
+        terms = {record.term for disk in self.disks for record in (disk.copy.record, *disk.old_records)}
+        for writer in self.writers:
+            terms.update([link.seen.record.term for link in writer.links if link.live])
+            terms.update([record.term for record in writer.stamp])
+        for probe in self.probes:
+            if any(probe):
+                terms.update(probe.cached_term, [copy.record.term for copy in probe.reply])
+        return terms
+
+
+def put(items, at, item):
+    return (*items[:at], item, *items[at + 1 :])
+
+
+def names_of(replicas):
+    return "".join(REPLICAS[at] for at in replicas)
+
+
+def is_blocked(state, group):
+    """Return whether all copies of the highest term are partial. Like every check, it does not rely on `rules`."""
+    records = (state.disks[at].copy.record for at in group)
+    return max(records, key=lambda record: (record.term, not record.partial)).partial
+
+
+@attrs.frozen
+class Model:
+    """The scope of a search. Methods that take steps yield a label and the next state for each possible one."""
+
+    replicas: int = 3
+    writers: int = 1
+    reader: bool = False
+    """A read without a lock may overlap with anything. Otherwise it is one step, between holds."""
+    power: bool = False
+    """Bricks lose power, and only synced changes count as acknowledged."""
+    replace: bool = False
+    """A minority of the disks may be replaced at a time."""
+    interleave: bool = False
+    """Messages arrive in any order, and writes may be short. This is too much for an exhaustive search.
+
+    Otherwise, other writers and faults of bricks wait while a writer locks or sends, the requests of a round arrive in
+    one order, and the reader asks all replicas in one step.
+    """
+    without: str = ""
+    """A clause to omit, of those that are not a function in `rules`."""
+
+    @property
+    def majority(self):
+        return self.replicas // 2 + 1
+
+    @property
+    def idle(self):
+        return Writer((Link(),) * self.replicas)
+
+    def groups(self, smallest):
+        for size in range(smallest, self.replicas + 1):
+            yield from combinations(range(self.replicas), size)
+
+    def births(self):
+        """A creation is sent to a majority or more, and any of those may miss it."""
+        placeholder = Disk(Copy(rules.PLACEHOLDER, dirty=True), GARBAGE)
+        for sent in range(self.replicas, self.majority - 1, -1):
+            holders = self.majority if self.without == "birth-holders" else sent
+            for count in range(sent, 0, -1):
+                disks = (Disk(Copy(Record(holders=holders)), "a"),) * count + (placeholder,) * (self.replicas - count)
+                state = State(disks, (self.idle,) * self.writers, (Probe(),) * self.replicas)
+                yield f"born on {names_of(range(count))} of {names_of(range(sent))}", state
+
+    def steps(self, state, any_order=False):
+        busy = [who for who, writer in enumerate(state.writers) if writer.phase in ("locking", "sending")]
+        exclusive = busy and not self.interleave
+        for who in busy if exclusive else range(self.writers):
+            for label, after in self.writer_steps(state, who, any_order or self.interleave):
+                yield f"{WRITERS[who]} {label}", after
+        if self.reader or not busy:
+            for label, after in self.reader_steps(state) if self.reader else self.instant_lookups(state):
+                yield f"{READER} {label}", after
+        if not exclusive:
+            yield from self.brick_faults(state)
+
+    # --- holds --------------------------------------------------------------------------------------------------------
+
+    def writer_steps(self, state, who, any_order=False):
+        writer = state.writers[who]
+        if writer.phase == "sending":
+            due = [at for at, link in enumerate(writer.links) if link.live and link.due[0]]
+            for at in due if any_order else due[:1]:
+                yield from self.deliver(state, who, at)
+        elif writer.phase == "open":
+            yield from self.use_hold(state, who)
+        else:
+            if writer.phase == "locking":
+                yield from self.settle(state, who)
+            for at, link in enumerate(writer.links):
+                if not link.live:
+                    yield f"locks {REPLICAS[at]}", self.lock(state, who, at)
+        if writer.phase != "idle":
+            yield "dies", state.with_writer(who, self.idle)
+
+    def break_lock(self, state, at):
+        for who, writer in enumerate(state.writers):
+            if writer.links[at].locked:
+                writer = writer.with_links([at], locked=False)
+                can_act = writer.phase == "locking" or any(link.locked for link in writer.links)
+                return state.with_writer(who, writer if can_act else self.idle)
+        return state
+
+    def lock(self, state, who, at):
+        """Lock, pre-op and lookup, in one message."""
+        state, disk = self.break_lock(state, at), state.disks[at]
+        if self.without != "pre-op":
+            state = state.with_disk(at, disk._replace(copy=disk.copy._replace(dirty=True)))
+        link = Link(live=True, locked=True, seen=disk.copy)
+        return state.with_writer(who, Writer(put(state.writers[who].links, at, link), "locking"))
+
+    def settle(self, state, who):
+        """Use the current copies if they are a majority. Otherwise recover, or give up."""
+        writer = state.writers[who]
+        copies = writer.members()
+        current = rules.current(copies)
+        if not rules.has_quorum(copies, self.replicas) or not rules.sources(copies):
+            yield "gives up", self.release(state, who, writer, "withdraw")
+        elif not rules.is_majority(len(current), self.replicas):
+            yield from self.recover(state, who)
+        elif held := [at for at in current if writer.links[at].locked]:
+            writer = writer.with_links(copies.keys() - current, left_out=True)
+            writer = writer._replace(value=state.disks[held[0]].data)
+            yield f"uses {names_of(current)}", self.open(state, who, writer)
+
+    def recover(self, state, who):
+        """Bring all locked copies into a new term, from any source that the rules allow."""
+        writer = state.writers[who].with_links(range(self.replicas), left_out=False)
+        copies = writer.members()
+        for source in rules.sources(copies):
+            if writer.links[source].locked:  # otherwise it cannot be read
+                value = state.disks[source].data
+                sinks = [at for at, copy in copies.items() if copy.record.partial or state.disks[at].data != value]
+                for after in self.begin_term(state, who, writer._replace(value=value), sinks):
+                    yield f"recovers from {REPLICAS[source]}", after
+
+    def begin_term(self, state, who, writer, sinks=()):
+        """Renaming forgets the gaps between terms, so the new one takes every place from `next_term` upwards."""
+        copies = writer.members()
+        lowest = rules.next_term(copies)
+        for plan in dict.fromkeys(tuple(rules.plan_term(copies, order)) for order in permutations(sinks)):
+            rounds = []
+            for action, replicas in plan:
+                requests = ("half-overwrite", "overwrite") if action is Action.OVERWRITE else (action.name.lower(),)
+                rounds += [(request, replicas) for request in requests if replicas]
+            for term in range(lowest, max(lowest, max(state.terms()) + 1) + 1):
+                yield self.send(state, who, writer._replace(stamp=(Record(term, term, len(copies)),), base=""), rounds)
+
+    def lacks_holder(self, writer):
+        copies = writer.members()
+        return any(rules.lacks_holder(copy.record, len(copies), self.replicas) for copy in copies.values())
+
+    def open(self, state, who, writer):
+        if any(writer.links[at].locked and state.disks[at].data != writer.value for at in writer.members()):
+            return state._replace(error=DIVERGED)
+        return state.with_writer(who, Writer(writer.links, "open", value=writer.value))
+
+    def use_hold(self, state, who):
+        """An open hold takes any number of changes and reads under one dirty flag."""
+        writer = state.writers[who]
+        members, lacks_holder = writer.members(), self.lacks_holder(writer)
+        if lacks_holder:
+            yield from (("begins a term", after) for after in self.begin_term(state, who, writer))
+        elif all(len(state.disks[at].old_data) < 2 for at in members):
+            writing = writer._replace(base=writer.value, value=writer.value + "z")
+            yield "writes", self.send(state, who, writing, [("write", members)])
+        if self.power and (not lacks_holder or self.without == "fsync-holders"):
+            yield "syncs", self.send(state, who, writer, [("fdatasync", members)])
+        if self.without == "confirm-locked-read":
+            yield "reads", self.return_read(state, writer.value, state.known)
+        else:
+            yield "reads", self.send(state, who, writer._replace(base=state.known), [("confirm", members)])
+        if any(link.left_out for link in writer.links):
+            yield from self.recover(state, who)
+        yield "releases", self.release(state, who, writer, "post-op")
+
+    def release(self, state, who, writer, request):
+        """Withdraw the pre-op where nothing was stored. A post-op also clears the dirty flags of the other copies."""
+        links = []
+        for link in writer.links:
+            if link.stored:
+                becomes_clean = request == "post-op" or self.without == "withdraw-unchanged"
+            else:
+                becomes_clean = not link.seen.dirty or self.without == "withdraw-own"
+            links.append(Link(True, link.locked, due=(True,)) if link.live and becomes_clean else Link())
+        writer = Writer(tuple(links), "sending", (request,))
+        return state.with_writer(who, writer if writer.members() else self.idle)
+
+    # --- rounds -------------------------------------------------------------------------------------------------------
+
+    def send(self, state, who, writer, rounds):
+        """Start a list of rounds, each a request with its recipients."""
+        links = tuple(
+            link._replace(due=tuple(at in replicas for _, replicas in rounds)) if link.live else link
+            for at, link in enumerate(writer.links)
+        )
+        requests = tuple(request for request, _ in rounds)
+        return state.with_writer(who, writer._replace(links=links, phase="sending", rounds=requests))
+
+    def deliver(self, state, who, at):
+        """Yield the fates of one request, success first. A replica that fails leaves the hold."""
+        writer, disk = state.writers[who], state.disks[at]
+        request, link = writer.rounds[0], writer.links[at]
+        *unfinished, done = self.execute(disk, request, writer, link)
+        fates = []
+        if link.locked:
+            fates += [("", done, self.after_reply(link, request, writer)), (" (reply lost)", done, Link())]
+            fates += [(" (interrupted)", each, Link()) for each in unfinished]
+        elif self.without == "fencing":
+            fates.append((" after its lock is gone", done, Link()))
+        fates.append((" (lost)" if link.locked else " is refused", disk, Link()))
+        for fate, new_disk, new_link in fates:
+            label, after = f"{request} {REPLICAS[at]}{fate}", state.with_disk(at, new_disk)
+            if request == "flag" and self.spoils_majority(state, after, writer):
+                after = after._replace(error=SPOILED_MAJORITY)
+            for each in self.advance(after, who, writer._replace(links=put(writer.links, at, new_link))):
+                yield label, each
+
+    def execute(self, disk, request, writer, link):
+        """Yield the states in which an interruption can leave a replica, and then the state after the request."""
+        if request in ("reserve", "flag", "stamp"):
+            yield from self.store_record(disk, Action[request.upper()], writer, link)
+        elif request == "write":
+            if self.interleave and disk.data == writer.base:
+                yield self.store_data(disk, writer.base + "y")  # another result than that of the majority
+            yield self.store_data(disk, writer.value if disk.data == writer.base else GARBAGE)
+        elif request in ("half-overwrite", "overwrite"):
+            yield self.store_data(disk, writer.value if request == "overwrite" else GARBAGE)
+        elif request in ("post-op", "withdraw"):
+            yield disk._replace(copy=disk.copy._replace(dirty=False))
+        else:
+            yield disk._replace(old_data=()) if request == "fdatasync" else disk
+
+    def store_data(self, disk, data):
+        return disk._replace(data=data, old_data=(*disk.old_data, disk.data) if self.power else ())
+
+    def store_record(self, disk, action, writer, link):
+        syncs = rules.syncs(action)
+        copy = disk.copy._replace(record=rules.record_after(action, link.seen.record, *writer.stamp))
+        if Request.VERIFY in syncs:
+            copy = copy._replace(unverified=False)
+        if action is Action.STAMP and self.without == "stay-dirty":
+            copy = copy._replace(dirty=False)
+        if self.power:
+            yield Disk(copy, disk.data, (disk.copy.record,), () if Request.SYNC_BEFORE in syncs else disk.old_data)
+        if Request.SYNC_AFTER in syncs or not self.power:
+            yield Disk(copy, disk.data)
+
+    def after_reply(self, link, request, writer):
+        if request in ("post-op", "withdraw"):
+            return Link()
+        if request in ("reserve", "flag", "stamp"):
+            record = rules.record_after(Action[request.upper()], link.seen.record, *writer.stamp)
+            link = link._replace(seen=Copy(record, dirty=request != "stamp", replaced=link.seen.replaced))
+        return link._replace(stored=link.stored or request not in ("confirm", "fdatasync"), due=(False, *link.due[1:]))
+
+    def advance(self, state, who, writer):
+        """Return the states after a reply: the writer waits for others, starts the next round, or finishes."""
+        while not any(link.live and link.due[0] for link in writer.links):
+            if not rules.has_quorum(writer.members(), self.replicas):
+                return [self.release(state, who, writer, "withdraw")]
+            request, links = writer.rounds[0], tuple(link._replace(due=link.due[1:]) for link in writer.links)
+            writer = writer._replace(links=links, rounds=writer.rounds[1:])
+            if not writer.rounds:
+                return self.finish(state, who, writer, request)
+        return [state.with_writer(who, writer)]
+
+    def finish(self, state, who, writer, request):
+        """Reply to the caller. If a holder missed a change or a sync, begin a new term first."""
+        clause = {"write": "write-holders", "fdatasync": "fsync-holders"}.get(request)
+        if clause and clause != self.without and self.lacks_holder(writer):
+            return self.begin_term(state, who, writer)
+        if request == "confirm":
+            state = self.return_read(state, writer.value, writer.base)
+        elif request != "write" or not self.power:
+            state = state.observe(writer.value)
+        return [self.open(state, who, writer)]
+
+    # --- reads without a lock -----------------------------------------------------------------------------------------
+
+    def return_read(self, state, value, known_at_start):
+        if not value.startswith(known_at_start):
+            return state._replace(error=STALE_READ)
+        return state if self.power else state.observe(value)
+
+    def instant_lookups(self, state):
+        for group in self.groups(1):
+            for at in rules.readable({at: state.disks[at].copy for at in group}, self.replicas, is_dir=False):
+                if (after := self.return_read(state, state.disks[at].data, state.known)) != state:
+                    yield f"asks {names_of(group)} and returns {REPLICAS[at]}", after
+
+    def reader_steps(self, state):
+        """Cache a copy's term, read that copy at any later time, and then ask everyone. A lookup only asks."""
+        source = next((at for at, probe in enumerate(state.probes) if probe.cached_term), None)
+        begun = state._replace(known_at_read=state.known_at_read or state.known)
+        if source is not None and not state.known_at_read:
+            yield f"reads {REPLICAS[source]}", begun.with_probe(source, data=state.disks[source].data)
+            return
+        if not state.known_at_read:
+            for at, disk in enumerate(state.disks):
+                yield f"caches {REPLICAS[at]}", state.with_probe(at, cached_term=(disk.copy.record.term,))
+        if self.interleave:
+            for at, (probe, disk) in enumerate(zip(state.probes, state.disks, strict=True)):
+                if not probe.reply:
+                    data = disk.data if source is None else probe.data
+                    yield f"asks {REPLICAS[at]}", begun.with_probe(at, data=data, reply=(disk.copy,))
+            replies = {at: copy for at, probe in enumerate(state.probes) for copy in probe.reply}
+            if len(replies) >= self.majority:
+                yield from self.end_read(state, source, replies)
+        elif source is not None:
+            for group in self.groups(self.majority):
+                for label, after in self.end_read(state, source, {at: state.disks[at].copy for at in group}):
+                    yield f"asks {names_of(group)} and {label}", after
+
+    def end_read(self, state, source, replies):
+        if source is None:
+            usable = rules.readable(replies, self.replicas, is_dir=False)
+        else:
+            (term,) = state.probes[source].cached_term
+            usable = [source] if rules.confirms_read(source, term, replies, self.replicas, is_dir=False) else []
+        ended = state._replace(probes=(Probe(),) * self.replicas, known_at_read="")
+        for at in usable:
+            yield f"returns {REPLICAS[at]}", self.return_read(ended, state.probes[at].data, state.known_at_read)
+        if not usable:
+            yield "gives up", ended
+
+    # --- faults of bricks ---------------------------------------------------------------------------------------------
+
+    def brick_faults(self, state):
+        may_replace = self.replace and sum(not disk.copy.replaced for disk in state.disks) > self.majority
+        for at, disk in enumerate(state.disks):
+            copy, name = disk.copy, REPLICAS[at]
+            records = copy.record, *disk.old_records
+            for record, data in product(records, (disk.data, *disk.old_data)) if self.power else ():
+                restarted = Disk(Copy(record, unverified=True, replaced=copy.replaced), data)
+                yield f"{name} loses power", self.break_lock(state, at).with_disk(at, restarted)
+            if may_replace:
+                blank = Disk(Copy(rules.PLACEHOLDER, dirty=True, replaced=True), GARBAGE)
+                yield f"{name} is replaced", self.break_lock(state, at).with_disk(at, blank)
+            if copy.replaced and not any(record.partial for record in records):
+                yield f"{name} ends its resync", state.with_disk(at, disk._replace(copy=copy._replace(replaced=False)))
+
+    # --- checks -------------------------------------------------------------------------------------------------------
+
+    def violation(self, state):
+        """Return what is wrong in this state, or the empty string."""
+        if state.error:
+            return state.error
+        clean = {
+            (copy.record.term, data)
+            for copy, data, *_ in state.disks
+            if not (copy.dirty or copy.unverified or copy.record.partial)
+        }
+        if len(clean) > len(dict(clean)):
+            return SPLIT_BRAIN
+        at_rest = all(writer.phase == "idle" for writer in state.writers) and not any(map(any, state.probes))
+        for group in self.groups(self.majority) if at_rest else ():
+            intact = sum(not state.disks[at].copy.replaced for at in group)
+            must_serve = intact == self.replicas or (intact >= self.majority and not is_blocked(state, group))
+            if must_serve and not self.serves(state, group):
+                return UNAVAILABLE
+        return ""
+
+    def serves(self, state, group):
+        """Return whether a writer that reaches these replicas, and meets no fault, opens a hold."""
+        for at in group:
+            state = self.lock(state, 0, at)
+        while state.writers[0].phase in ("locking", "sending") and not state.error:
+            _, state = next(self.writer_steps(state, 0))
+        return state.writers[0].phase != "idle"  # the search itself reaches any error
+
+    def spoils_majority(self, before, after, writer):
+        held = [at for at, link in enumerate(writer.links) if link.locked and not link.seen.replaced]
+        groups = combinations(held, self.majority)
+        return any(is_blocked(after, group) and not is_blocked(before, group) for group in groups)
+
+
+# --- renaming, which makes the state space finite ---------------------------------------------------------------------
+
+
+class Renaming:
+    """Maps terms to even ranks, and contents to the shortest histories that contain each other in the same way."""
+
+    def __init__(self, terms, values):
+        self.terms, self.values = sorted(terms), {"": "", GARBAGE: GARBAGE}
+        children = Counter()
+        for value in sorted(values - self.values.keys()):
+            parent = max(filter(value.startswith, self.values), key=len)
+            self.values[value] = self.values[parent] + chr(ord("a") + children[parent])
+            children[parent] += 1
+        self.disk, self.link, self.writer, self.probe = map(cache, (self.disk, self.link, self.writer, self.probe))
+
+    def term(self, number):
+        """A ballot that is not in use as a term becomes the next lower term, which allows more new terms."""
+        return max(2 * bisect(self.terms, number) - 2, 0)
+
+    def record(self, record, keep_holders=True):
+        holders = record.holders if keep_holders else 0
+        return Record(self.term(record.ballot), self.term(record.term), holders, record.partial)
+
+    def copy(self, copy, held=False):
+        """A copy that only a new term can make clean forgets its holders. An unverified one needs no dirty flag."""
+        record = self.record(copy.record, held or not (copy.dirty or copy.unverified or copy.record.partial))
+        return copy._replace(record=record, dirty=copy.dirty and (held or not copy.unverified))
+
+    def disk(self, disk, held):
+        data = self.values.get(disk.data, GARBAGE)
+        old_data = {self.values.get(each, GARBAGE) for each in disk.old_data} - {data}
+        old_records = {self.record(each, False) for each in disk.old_records} - {self.record(disk.copy.record, False)}
+        return Disk(self.copy(disk.copy, held), data, tuple(old_records), tuple(sorted(old_data)))
+
+    def link(self, link):
+        return link._replace(seen=self.copy(link.seen))
+
+    def writer(self, writer):
+        links, stamp = tuple(map(self.link, writer.links)), tuple(map(self.record, writer.stamp))
+        return Writer(links, writer.phase, writer.rounds, stamp, self.values[writer.value], self.values[writer.base])
+
+    def probe(self, probe):
+        data = self.values.get(probe.data, GARBAGE)
+        return Probe(tuple(map(self.term, probe.cached_term)), data, tuple(map(self.copy, probe.reply)))
+
+
+cached_renaming = lru_cache(maxsize=2048)(Renaming)
+
+
+def renamed(state):
+    """Keep only the order of terms and of contents. Contents that no correct step can use become `GARBAGE`."""
+    disks, held = list(state.disks), [False] * len(state.disks)
+    values = {state.known, state.known_at_read}
+    for writer in state.writers:
+        values.update((writer.value, writer.base))
+        held = [is_held or link.locked for is_held, link in zip(held, writer.links, strict=True)]
+    oldest = state.known_at_read or state.known
+    for at, (disk, probe) in enumerate(zip(state.disks, state.probes, strict=True)):
+        if disk.copy.record.partial and not disk.old_records and not held[at]:
+            disk = disks[at] = Disk(disk.copy._replace(dirty=True, unverified=False), GARBAGE)
+        values.update([each for each in (probe.data, disk.data, *disk.old_data) if each.startswith(oldest)])
+    new = cached_renaming(frozenset(state.terms()), frozenset(values))
+    writers, probes = tuple(map(new.writer, state.writers)), tuple(map(new.probe, state.probes))
+    known = new.values[state.known], new.values[state.known_at_read]
+    return State(tuple(map(new.disk, disks, held)), writers, probes, *known, state.error)
+
+
+@lru_cache(maxsize=20_000)
+def canonical(state):
+    """Rename, and sort the writers and the replicas, which are interchangeable."""
+    state = renamed(state)
+    candidates = []
+    for writers in permutations(state.writers):
+        by_replica = sorted(zip(state.disks, state.probes, *[writer.links for writer in writers], strict=True))
+        disks, probes, *links = zip(*by_replica, strict=True)
+        writers = tuple([Writer(own, *writer[1:]) for own, writer in zip(links, writers, strict=True)])
+        candidates.append(State(disks, writers, probes, *state[3:]))
+    return min(candidates)

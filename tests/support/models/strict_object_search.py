@@ -1,0 +1,278 @@
+"""Search the model of one object under `strict-writes` for a violation, with all clauses or without one."""
+
+import argparse
+import gc
+import random
+import sys
+from collections import deque
+from contextlib import contextmanager, nullcontext
+from typing import NamedTuple
+from unittest import mock
+
+import attrs
+
+from tests.support.models.strict_object import WRITERS, Model, canonical, renamed
+from volgraph.translators.cluster.afr.strict import rules
+from volgraph.translators.cluster.afr.strict.rules import Action, Step, is_clean, next_term, plan_term, sources, syncs
+from volgraph.translators.common.parking import Request
+
+WALK_STEPS = 500
+FAULT_WORDS = "(", "dies", "gives up", "loses power", "is replaced"
+
+
+class Result(NamedTuple):
+    states: int
+    violation: str = ""
+    schedule: tuple[str, ...] = ()
+
+    def __str__(self):
+        if self.violation:
+            return f"{self.violation}: {'; '.join(self.schedule)}"
+        return f"no violation in {self.states:,} states"
+
+
+# --- searches ---------------------------------------------------------------------------------------------------------
+
+
+def exhaust(model, allows=None):
+    """Visit all states breadth first, so that a counterexample is short. `allows(label, state)` selects the steps."""
+    parents = {canonical(state): None for _, state in model.births()}
+    queue = deque(parents)
+    while queue:
+        state = queue.popleft()
+        for label, after in model.steps(state):
+            if (allows is None or allows(label, after)) and (after := canonical(after)) not in parents:
+                parents[after] = state
+                queue.append(after)
+                if violation := model.violation(after):
+                    path = [after]
+                    while parent := parents[path[-1]]:
+                        path.append(parent)
+                    return Result(len(parents), violation, tuple(labels_of(model, reversed(path))))
+    return Result(len(parents))
+
+
+def labels_of(model, path):
+    """Yield the steps along a path of canonical states, with fixed names for replicas and writers."""
+    steps = model.births()
+    for goal in path:
+        label, state = next(step for step in steps if canonical(step[1]) == goal)
+        yield label
+        steps = model.steps(renamed(state), any_order=True)
+
+
+def walk(model, walks, seed):
+    """Take random walks. Each has its own rates of faults and of switches between clients."""
+    rng, visited = random.Random(seed), 0
+    for _ in range(walks):
+        fault_rate, switch_rate = rng.choice((0.01, 0.04, 0.15)), rng.choice((0.003, 0.02, 0.2))
+        steps, schedule, client = list(model.births()), [], ""
+        for _ in range(WALK_STEPS):
+            weights = [
+                (fault_rate if any(word in label for word in FAULT_WORDS) else 1)
+                * (1 if label[0] == client else switch_rate)
+                for label, _ in steps
+            ]
+            label, state = rng.choices(steps, weights)[0]
+            client = label[0] if label[0] in WRITERS else client
+            state, visited = renamed(state), visited + 1
+            schedule.append(label)
+            if violation := model.violation(state):
+                return Result(visited, violation, tuple(schedule))
+            steps = list(model.steps(state))
+    return Result(visited)
+
+
+def replay(model, schedule):
+    """Follow a schedule, with every choice that its labels leave open, for as long as the model allows it."""
+    steps, visited = model.births(), 0
+    for done, wanted in enumerate(schedule, 1):
+        states = dict.fromkeys(renamed(state) for label, state in steps if label == wanted)
+        visited += len(states)
+        if violation := max(map(model.violation, states), default=""):
+            return Result(visited, violation, tuple(schedule[:done]))
+        steps = [step for state in states for step in model.steps(state, any_order=True)]
+    return Result(visited)
+
+
+# --- clauses ----------------------------------------------------------------------------------------------------------
+
+
+def no_loss(label, state):
+    return "(" not in label
+
+
+def one_power_loss(label, state):
+    """Allow only holds on two replicas that end in a crash. Between the holds, one brick at a time loses power."""
+    if any(word in label for word in ("lost)", "reads", "releases", "gives up")):
+        return False
+    links = sum(link.live for link in state.writers[0].links)
+    return links <= (2 if label[0] in WRITERS else 0) and sum(disk.copy.unverified for disk in state.disks) <= 1
+
+
+class Clause:
+    """A part of the protocol, and a search that fails without it.
+
+    `substitutes` replace functions of `rules`. If there are none, the model itself omits the clause.
+    """
+
+    def __init__(self, text, model=None, allows=no_loss, schedule="", **substitutes):
+        self.text, self.model, self.allows, self.substitutes = text, model or Model(), allows, substitutes
+        self.schedule = schedule  # a counterexample that is too long for a search
+
+
+def clean_copies(copies):
+    return frozenset(at for at, copy in copies.items() if is_clean(copy))
+
+
+def highest_term(copies):
+    return max(copy.record.term for copy in copies.values())
+
+
+def plan_without(action):
+    return lambda copies, sinks: [step for step in plan_term(copies, sinks) if step.action is not action]
+
+
+def plan_all_sinks_together(copies, sinks):
+    together = [Step(action, frozenset(sinks)) for action in (Action.FLAG, Action.OVERWRITE, Action.STAMP)]
+    return plan_term(copies, sinks)[:2] + together
+
+
+def syncs_without(action, request):
+    return lambda each: syncs(each) & ~request if each is action else syncs(each)
+
+
+def readable_if(has_quorum, current):
+    return lambda copies, replicas, is_dir: current(copies) if has_quorum(copies, replicas) else ()
+
+
+POWER = Model(power=True)
+FSYNC_MISSES_A_HOLDER = (
+    "born on abc of abc; X locks a; X locks b; X locks c; X uses abc; X writes; X write a; X write b; X write c; "
+    "c loses power; X syncs; X fdatasync a; X fdatasync b; X fdatasync c is refused; X dies; a loses power; "
+    "X locks a; X locks c; X recovers from c; X reserve a; X reserve c; X stamp c; X flag a; X half-overwrite a; "
+    "X overwrite a; X stamp a"
+)
+BALLOT_IS_LOST = (
+    "born on abc of abc; X locks a; X locks b; X uses ab; X begins a term; X reserve a; X reserve b; X stamp a; "
+    "X dies; b loses power; X locks b; X locks c; X recovers from c; X reserve b; X reserve c; X stamp b; X stamp c; "
+    "X writes; X write b; X write c; X syncs; X fdatasync b; X fdatasync c; X dies; X locks a; X locks b; "
+    "X recovers from a; X reserve a; X reserve b; X stamp a; X flag b; X half-overwrite b; X overwrite b; X stamp b"
+)
+TWO_REPLACEMENTS_DURING_A_LOOKUP = (
+    "born on abc of abc; X locks a; X locks b; X uses ab; X begins a term; X reserve a; X reserve b; X stamp a; "
+    "X stamp b; X writes; X write a; X write b; X dies; a is replaced; R asks a; R asks c; X locks a; X locks b; "
+    "X locks c; X recovers from b; X reserve a; X reserve b; X reserve c; X stamp b; X flag a; X half-overwrite a; "
+    "X overwrite a; X stamp a; a ends its resync; b is replaced; R asks b; R returns c"
+)
+
+CLAUSES = {
+    "majority": Clause("a hold stops without a majority", has_quorum=lambda copies, replicas: bool(copies)),
+    "fencing": Clause("no request is executed after its lock is gone", Model(writers=2)),
+    "pre-op": Clause("a copy is dirty before it is changed"),
+    "recover-dirty": Clause("a dirty copy is not current", is_clean=lambda copy: is_clean(copy._replace(dirty=False))),
+    "recover-stale": Clause("a copy of a lower term is not current", current=clean_copies),
+    "all-holders": Clause("a change needs a new term if a holder is missing", lacks_holder=lambda *_: False),
+    "write-holders": Clause("a change needs a new term if it loses a holder", allows=None),
+    "fsync-holders": Clause("an fsync needs all holders, like a change", POWER, schedule=FSYNC_MISSES_A_HOLDER),
+    "birth-holders": Clause("every replica to which a creation is sent is a holder"),
+    "highest-term": Clause(
+        "partial copies count for the highest term",
+        sources=lambda copies: sources({at: copy for at, copy in copies.items() if not copy.record.partial}),
+    ),
+    "heal-term": Clause(
+        "a recovery begins a new term even if no replica is missing",
+        Model(reader=True),
+        next_term=lambda copies: highest_term(copies) if len(copies) == 3 else next_term(copies),
+    ),
+    "above-ballots": Clause("a new term exceeds every ballot", next_term=lambda copies: highest_term(copies) + 1),
+    "reserve": Clause("a majority stores the ballot first", plan_term=plan_without(Action.RESERVE)),
+    "flag-partial": Clause("a sink is flagged before it is overwritten", plan_term=plan_without(Action.FLAG)),
+    "one-sink": Clause("sinks are overwritten one at a time", allows=None, plan_term=plan_all_sinks_together),
+    "worst-first": Clause(
+        "the worst sink is overwritten first",
+        allows=None,
+        plan_term=lambda copies, sinks: plan_term(dict.fromkeys(copies, rules.Copy()), sinks),
+    ),
+    "stay-dirty": Clause("a stamped copy is dirty until the post-op"),
+    "withdraw-own": Clause("a withdrawal leaves the dirty flags of other holds"),
+    "withdraw-unchanged": Clause("a pre-op is withdrawn only where nothing was stored", allows=None),
+    "read-majority": Clause("a read asks a majority", readable=readable_if(lambda *_: True, rules.current)),
+    "read-highest": Clause("a read uses the highest term", readable=readable_if(rules.has_quorum, clean_copies)),
+    "read-clean": Clause("a read uses a clean copy", readable=readable_if(rules.has_quorum, sources)),
+    "read-same-term": Clause(
+        "a copy has the same term before and after a read",
+        Model(reader=True),
+        confirms_read=lambda at, term, after, replicas, is_dir: at in rules.readable(after, replicas, is_dir),
+    ),
+    "read-votes": Clause(
+        "a read without a lock needs a majority of votes, even if all replicas reply",
+        Model(reader=True, replace=True, interleave=True),
+        schedule=TWO_REPLACEMENTS_DURING_A_LOOKUP,
+        readable=readable_if(rules.has_quorum, rules.current),
+    ),
+    "confirm-locked-read": Clause("a majority still replies after a read under a lock", Model(writers=2)),
+    "sync-ballot": Clause(
+        "the ballot is synced", POWER, schedule=BALLOT_IS_LOST, syncs=syncs_without(Action.RESERVE, Request.SYNC_AFTER)
+    ),
+    "sync-flag": Clause(
+        "the partial flag is synced", POWER, one_power_loss, syncs=syncs_without(Action.FLAG, Request.SYNC_AFTER)
+    ),
+    "sync-data": Clause(
+        "contents are synced before a stamp",
+        POWER,
+        one_power_loss,
+        syncs=syncs_without(Action.STAMP, Request.SYNC_BEFORE),
+    ),
+    "sync-stamp": Clause(
+        "the stamp is synced", POWER, one_power_loss, syncs=syncs_without(Action.STAMP, Request.SYNC_AFTER)
+    ),
+    "unverified": Clause(
+        "no copy is clean after a power loss", POWER, is_clean=lambda copy: is_clean(copy._replace(unverified=False))
+    ),
+    "replaced": Clause("a replaced disk votes only once it is stamped", Model(replace=True), votes=lambda copy: True),
+}
+
+
+@contextmanager
+def without(name, model):
+    """Yield the model without one clause."""
+    substitutes = CLAUSES[name].substitutes
+    with mock.patch.multiple(rules, **substitutes) if substitutes else nullcontext():
+        yield attrs.evolve(model, without=name)
+
+
+def counterexample(name):
+    clause = CLAUSES[name]
+    with without(name, clause.model) as model:
+        return replay(model, clause.schedule.split("; ")) if clause.schedule else exhaust(model, clause.allows)
+
+
+def main():
+    parser = argparse.ArgumentParser("python -m tests.support.models.strict_object_search", description=__doc__)
+    parser.add_argument("--replicas", type=int, choices=range(3, 8), default=3)
+    parser.add_argument("--writers", type=int, choices=range(1, 4), default=1, help="the number of overlapping holds")
+    parser.add_argument("--reader", action="store_true", help="let a read without a lock overlap with them")
+    parser.add_argument("--power", action="store_true", help="let bricks lose power")
+    parser.add_argument("--replace", action="store_true", help="replace disks")
+    parser.add_argument("--walks", type=int, help=f"take random walks of {WALK_STEPS} steps, in any interleaving")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--without", nargs="*", metavar="CLAUSE", help="print a counterexample for each (default: all)")
+    args = parser.parse_args()
+    if args.without is None:
+        if not args.walks:
+            gc.disable()  # states have no cycles
+        model = Model(args.replicas, args.writers, args.reader, args.power, args.replace, interleave=bool(args.walks))
+        print(result := walk(model, args.walks, args.seed) if args.walks else exhaust(model))
+        return bool(result.violation)
+    if not CLAUSES.keys() >= set(args.without):
+        parser.error(f"the clauses are: {', '.join(CLAUSES)}")
+    results = []
+    for name in args.without or CLAUSES:
+        results.append(counterexample(name))
+        print(f"without {name} ({CLAUSES[name].text})\n  {results[-1]}", flush=True)
+    return not all(result.violation for result in results)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

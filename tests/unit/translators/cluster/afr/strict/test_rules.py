@@ -1,0 +1,126 @@
+"""The stored record, and the decisions that the model of one object does not check."""
+
+import errno
+import random
+
+import pytest
+
+from volgraph.graph import Gfid
+from volgraph.translators.cluster.afr.strict import rules
+from volgraph.translators.cluster.afr.strict.rules import PLACEHOLDER, Copy, Intent, Record
+from volgraph.translators.common.parking import RECORD_KEY
+
+MOVE = Intent(Gfid(b"\x11" * 16), Gfid(b"/" * 16), Gfid(b"\x33" * 16), b"old", b"\xffnew")
+HEADER = "01 00 0002 0000000000000007 0000000000000006"
+GFIDS = "11" * 16 + "2f" * 16 + "33" * 16
+
+# Bricks store these bytes. Never change them.
+FROZEN = {
+    "default": (Record(), "01 00 0000 0000000000000000 0000000000000000"),
+    "placeholder": (PLACEHOLDER, "01 01 0000 0000000000000000 0000000000000000"),
+    "reserved": (Record(ballot=7, term=6, holders=2), HEADER),
+    "largest": (Record(2**63 - 1, 2**63 - 1, 2**16 - 1, True), "01 01 ffff 7fffffffffffffff 7fffffffffffffff"),
+    "intent": (Record(7, 6, 2, intent=MOVE), f"{HEADER} {GFIDS} 6f6c64 2f ff6e6577"),
+}
+
+MALFORMED = {
+    "empty": "",
+    "short": HEADER[:-2],
+    "trailing byte": f"{HEADER} 00",
+    "zeros": "00" * 20,
+    "later version": "02 00 0002 0000000000000007 0000000000000006",
+    "unknown flag": "01 02 0002 0000000000000007 0000000000000006",
+    "term above ballot": "01 00 0002 0000000000000006 0000000000000007",
+    "ballot too large": "01 00 0002 8000000000000000 0000000000000006",
+    "no names": f"{HEADER} {GFIDS}",
+    "one name": f"{HEADER} {GFIDS} 61",
+    "empty old name": f"{HEADER} {GFIDS} 2f 61",
+    "empty new name": f"{HEADER} {GFIDS} 61 2f",
+    "three names": f"{HEADER} {GFIDS} 61 2f 62 2f 63",
+}
+
+
+def random_record(rng):
+    term, ballot = sorted(rng.getrandbits(rng.choice([1, 8, 63])) for _ in range(2))
+    names = (bytes(rng.choices(b"az \n\x80\xff", k=rng.choice([1, 5, 255]))) for _ in range(2))
+    intent = Intent(*(Gfid(rng.randbytes(16)) for _ in range(3)), *names)
+    return Record(ballot, term, rng.getrandbits(16), rng.random() < 0.5, rng.choice([None, intent]))
+
+
+def decode(value):
+    """Return the record or the errno."""
+    try:
+        return Record.unpack(value)
+    except OSError as error:
+        return error.errno
+
+
+def test_record_key_is_frozen():
+    assert RECORD_KEY == "trusted.volgraph.term"
+
+
+@pytest.mark.parametrize(("record", "stored"), FROZEN.values(), ids=FROZEN)
+def test_record_encoding_is_frozen(record, stored):
+    assert record.pack() == bytes.fromhex(stored)
+    assert decode(bytes.fromhex(stored)) == record
+
+
+def test_missing_record_is_term_zero_held_by_all_replicas():
+    assert decode(None) == Record(ballot=0, term=0, holders=0, partial=False)
+    assert rules.lacks_holder(decode(None), 4, 5)
+    assert not rules.lacks_holder(decode(None), 5, 5)
+
+
+@pytest.mark.parametrize("stored", MALFORMED.values(), ids=MALFORMED)
+def test_malformed_record_is_refused(stored):
+    assert decode(bytes.fromhex(stored)) == errno.EBADMSG
+
+
+@pytest.mark.parametrize("value", [0, 1.5, Record().pack().decode()], ids=["int", "float", "str"])
+def test_value_of_another_type_is_refused(value):
+    assert decode(value) == errno.EBADMSG
+
+
+def test_random_records_round_trip():
+    rng = random.Random(1)
+    for _ in range(1000):
+        record = random_record(rng)
+        assert decode(record.pack()) == record
+
+
+def test_mutated_record_is_refused_or_encodes_to_the_same_bytes():
+    rng, refused = random.Random(2), 0
+    for _ in range(3000):
+        packed = random_record(rng).pack()
+        start = rng.randrange(len(packed) + 1)
+        mutated = packed[:start] + rng.randbytes(rng.randrange(3)) + packed[start + rng.choice([0, 1, 2, 1000]) :]
+        if (result := decode(mutated)) == errno.EBADMSG:
+            refused += 1
+        else:
+            assert result.pack() == mutated
+    assert 500 < refused < 2500
+
+
+def test_one_current_copy_suffices_to_read_a_file_but_not_a_directory():
+    copies = {0: Copy(), 1: Copy(dirty=True)}
+
+    assert rules.readable(copies, 3, is_dir=False) == {0}
+    assert not rules.readable(copies, 3, is_dir=True)
+    assert rules.readable(copies | {2: Copy()}, 3, is_dir=True) == {0, 2}
+
+
+def test_copy_with_an_intent_is_not_current():
+    assert rules.current({0: Copy(Record(intent=MOVE)), 1: Copy()}) == {1}
+
+
+def test_recovery_prefers_a_brick_that_kept_power_within_the_highest_term():
+    assert rules.sources({0: Copy(unverified=True), 1: Copy(dirty=True)}) == {1}
+    assert rules.sources({0: Copy(Record(1, 1), unverified=True), 1: Copy()}) == {0}
+
+
+def test_two_replaced_disks_of_three_can_be_recovered_but_not_read_without_a_lock():
+    blank = Copy(PLACEHOLDER, dirty=True, replaced=True)
+    copies = {0: Copy(), 1: blank, 2: blank}
+
+    assert rules.has_quorum(copies, 3)
+    assert not rules.readable(copies, 3, is_dir=False)
