@@ -37,7 +37,10 @@ UNVERIFIED_INDEX_GFID = Gfid.from_text("8a3c1f52-6d0e-4b7a-9c55-1f2e7d9b4a11")
 """A virtual directory like the heal indices. It lists the objects that are `CopyState.unverified`."""
 
 RECORD_KEY = "trusted.volgraph.term"
-"""The xattr with the term of a copy. If a creation sets it, no crash leaves the object with its gfid but without it."""
+"""The xattr with the term of a copy. If a creation sets it, no crash leaves the object with its gfid but without it.
+
+As an exception, a sidecar that loses power may lose the record of an unsynced creation that was not internal.
+"""
 
 
 class Request(IntFlag):

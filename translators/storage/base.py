@@ -36,7 +36,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.features import InlineFile
 from volgraph.graph.xdata import ATTRIBUTES_KEY, STRICT_KEY, SUSPECT_KEY
-from volgraph.translators.common.parking import Request, parse_parked_name
+from volgraph.translators.common.parking import PARKING_GFID, Request, parse_parked_name
 
 from .changelog import AFR_PREFIX
 from .drift import MirrorClients
@@ -315,7 +315,7 @@ def check_name(parent: Gfid, name: bytes) -> None:
 def requested_gfid(call: Call) -> Gfid:
     """Return the gfid for a new object. A brick never generates one, so this raises EINVAL if the call lacks it."""
     asked = call.asked("gfid-req")
-    if not isinstance(asked, bytes) or len(asked) != 16 or asked in (NULL_GFID, ROOT_GFID):
+    if not isinstance(asked, bytes) or len(asked) != 16 or asked in (NULL_GFID, ROOT_GFID, PARKING_GFID):
         raise fail(errno.EINVAL, f"gfid-req: {asked!r}")
     return asked if type(asked) is Gfid else Gfid(asked)
 

@@ -139,7 +139,7 @@ class Posix(PosixLifecycle, DirectCopying):
         self.contents = ContentFops(self, self.objects, self.xdata)
         self.sizes = SpaceFops(self, self.objects)
         self.attributes = AttributeFops(self, self.objects, self.xdata, self.sizes)
-        self.xattrs = XattrFops(self, self.objects, self.xdata)
+        self.xattrs = XattrFops(self, self.objects, self.xdata, self.contents.durability)
         self.listing = ListingFops(self, self.objects, self.xdata)
         self.locking = LockFops(self, self.objects)
         self.resolver = PathResolver(self, self.times)

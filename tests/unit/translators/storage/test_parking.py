@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.storage.bricks import fails
+from tests.support.storage.bricks import MODES, fails
 from tests.support.storage.parking import (
     FORCED,
     INTERNAL,
@@ -34,7 +34,7 @@ USER = Call(uid=1234, gid=1234, pid=7)
 PARKED = CopyState(parked=True, parent=ROOT_GFID)
 
 
-@pytest.fixture(params=["memory"])
+@pytest.fixture(params=[*MODES, "worker", "memory"])
 async def brick(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Translator]:
     options = {"io_mode": "worker"} if request.param == "worker" else {"metadata": request.param}
     node = Memory("brick") if request.param == "memory" else Posix("brick", directory=str(tmp_path), **options)

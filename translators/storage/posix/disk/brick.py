@@ -28,7 +28,8 @@ from .handles import NEW, Directories, Handles, UnsyncedHandles, handle_name, is
 from .index import DiskIndex, XattrWriter
 from .lockfile import Owner
 from .metadata import InodeMetadata
-from .paths import NOWHERE, READ_DIRECTORY, Found, itself, link_to, where
+from .parking import Parking
+from .paths import NOWHERE, READ_DIRECTORY, Found, Place, attempt_if_empty, is_at, itself, link_to, where
 from .records import DiskBaselineTable, DiskChangeJournal, StampTable
 from .space import Ballast, Reserve
 
@@ -181,6 +182,7 @@ class Brick:
     handles: Handles = field(init=False)
     directories: Directories = field(init=False)
     moved: MovedDirectories = field(init=False)
+    parking: Parking = field(init=False)
     opens: dict[Gfid, int] = field(factory=dict, init=False)
     """The open count of each file."""
     unlinked: set[Gfid] = field(factory=set, init=False)
@@ -205,6 +207,8 @@ class Brick:
         self.handles = Handles(self.disk, self.fd)
         self.directories = Directories(self.disk, self.root_fd)
         self.moved = MovedDirectories(self)
+        self.parking = Parking(self)
+        self.parking.load()
 
     def close(self) -> None:
         """Close the brick and release its lock. Callers must close their own descriptors first."""
@@ -237,7 +241,7 @@ class Brick:
         except OSError as error:
             raise self._object_error(error, gfid.text) from None
         if st.st_nlink > 1:
-            return Found(gfid, self.fd, handle, st, 1)
+            return Found(gfid, self.fd, handle, st, self.parking.hidden_links(gfid))
         if not is_directory_handle(st):
             raise fail(errno.ESTALE, gfid.text)  # only the handle is left: the last name was removed out of band
         fd = self.directory(gfid)
@@ -370,7 +374,7 @@ class Brick:
             raise fail(errno.EXDEV, os.fsdecode(name))
         known = self.remembered(st)
         if known is not None:
-            return Found(known, dir_fd, name, st, 1)
+            return Found(known, dir_fd, name, st, self.parking.hidden_links(known))
         standing = self.directories.standing((parent, name), st)
         if standing is not None:
             return Found(standing, dir_fd, name, st)
@@ -385,7 +389,7 @@ class Brick:
             return found
         handle = self.handles.stat(gfid)
         if handle is not None and handle.st_ino == st.st_ino:
-            found.gfid, found.hidden = gfid, 1
+            found.gfid, found.hidden = gfid, self.parking.hidden_links(gfid)
             self.learn(gfid, st)
         elif holds and (handle is None or not self._gfid_in_use(gfid, handle)):
             if handle is not None:
@@ -546,7 +550,57 @@ class Brick:
         """
         return gfid not in self.unlinked and not self._uncleaned and not self.metadata.locations_of(gfid)
 
+    # --- renames -----------------------------------------------------------------------------------------------------
+
+    def move(self, source: Found, target: Found | None, new_fd: int, old: Place, new: Place) -> None:
+        """Rename an object and update its handle and metadata.
+
+        A directory's new handle is staged before the rename and committed after it. A failed rename therefore changes
+        nothing, and the next lookup of the name repairs a crash in between. The rename cannot be undone, so all later
+        steps run even if one of them fails.
+        """
+        (old_parent, old_name), (new_parent, new_name) = old, new
+        self.metadata.sync_earlier_move(source)
+        staged = self.handles.stage(source.gfid, new) if source.is_dir and source.gfid != NULL_GFID else None
+        try:
+            self.metadata.before_rename(source, new)
+            failed = attempt_if_empty(
+                new_name,
+                lambda: self.disk.rename(old_name, new_name, src_dir_fd=source.dir_fd, dst_dir_fd=new_fd),
+                lambda: is_at(self.disk, new_fd, new_name, source.st),
+            )
+        except OSError:
+            if staged is not None:
+                with suppress(OSError):
+                    self.disk.unlink(staged, dir_fd=self.fd)
+            self.metadata.rename_failed(source)
+            raise
+        try:
+            if target is not None:
+                self.name_gone(target, new)
+        finally:
+            try:
+                if staged is not None:
+                    self.directories.moves(source.gfid)
+                    self.handles.commit(source.gfid, staged)
+            finally:
+                if source.gfid != NULL_GFID:
+                    self.unsynced_handles.named(new_parent, source.gfid)
+                    if old_parent != new_parent:
+                        self.unsynced_handles.named(old_parent, source.gfid)
+                    at = where(self.fd, handle_name(source.gfid))
+                    self.metadata.after_rename(source, at, old, new)
+        if failed is not None:
+            raise failed
+
     # --- removed objects ---------------------------------------------------------------------------------------------
+
+    def name_gone(self, found: Found, place: Place) -> None:
+        """Update the bookkeeping after a name was removed or replaced."""
+        if found.is_dir or found.names_left <= 1:
+            self.clean_up(found)
+        elif found.hidden:
+            self.metadata.unlinked(found.gfid, where(self.fd, handle_name(found.gfid)), place)
 
     def clean_up(self, found: Found) -> None:
         """Remove the handle and metadata of an object whose last name is gone.
@@ -556,6 +610,7 @@ class Brick:
         """
         if found.gfid == NULL_GFID:
             return
+        self.parking.forget(found.gfid)
         if self._uncleaned:
             self._clean_up_left()
         try:

@@ -21,9 +21,10 @@ from stat import S_IFDIR, S_IFLNK, S_IMODE, S_ISGID, S_IWUSR
 from volgraph.graph import NULL_GFID, Call, Gfid, Iatt, Loc, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.features import InlineFile
+from volgraph.translators.common.parking import RECORD_KEY
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage.base import requested_gfid, requested_xattrs
-from volgraph.translators.storage.changelog import INDEXES, index_of
+from volgraph.translators.storage.changelog import DIRTY, INDEXES, index_of
 from volgraph.translators.storage.drift import MirrorClients
 
 from .brick import LANDFILL, Brick, staging_name
@@ -68,7 +69,9 @@ class Creation:
         self.gfid, self.xattrs = requested_gfid(self.call), requested_xattrs(self.call)
         self._keeps_group = self.parent_st.st_mode & S_ISGID != 0
         brick.unsynced_handles.named(loc.parent, self.gfid)
-        if self.file is not None and brick.metadata.apart and any(map(index_of, self.xattrs)):
+        if self.gfid in brick.parking.destroyed:
+            brick.parking.sync()
+        if self.file is not None and brick.metadata.apart and self._needs_counters():
             raise fail(errno.ENOSYS, "a power loss could keep the file and lose its pending counters")
         try:
             if not (self._keeps_group or self.inherits_acl):
@@ -83,6 +86,11 @@ class Creation:
                 brick.disk.close(self.descriptor)
                 self.descriptor = -1
             raise
+
+    def _needs_counters(self) -> bool:
+        """A copy with a record needs no dirty flag after a power loss, because it is unverified."""
+        dispensable = (None, DIRTY) if RECORD_KEY in self.xattrs else (None,)
+        return any(index_of(key) not in dispensable for key in self.xattrs)
 
     def _check_free(self) -> None:
         """Raise EEXIST if the name exists. Only a directory needs this, as its rename would replace an empty one."""
@@ -200,12 +208,24 @@ class Creation:
         if not is_as_wanted or self.file is not None:
             st = self._set_owner_and_mode(dir_fd, name, st)
         at: Where = self.descriptor if self.descriptor >= 0 else where(dir_fd, name)
-        brick.metadata.record(self.gfid, at, st, (self.loc.parent, self.loc.name), new=True)
-        if self.xattrs:
-            with brick.marks.reserving(call, self.mirrors, self.gfid, at, self.xattrs):
-                brick.marks.set_initial(self.gfid, at, self.xattrs)
+        place = (self.loc.parent, self.loc.name)
+        if RECORD_KEY in self.xattrs:
+            with brick.metadata.together():
+                self._set_xattrs(at)  # first: an object that is created in place exists once it has its gfid
+                brick.metadata.record(self.gfid, at, st, place, new=True)
+            if call.internal:
+                brick.metadata.sync()  # otherwise the handle could restore the gfid, without the record
+        else:
+            brick.metadata.record(self.gfid, at, st, place, new=True)
+            self._set_xattrs(at)
+        brick.parking.verify(self.gfid)
         self.st = st if self.file is None else self._fill(self.file)
         return self.st
+
+    def _set_xattrs(self, at: Where) -> None:
+        if self.xattrs:
+            with self.brick.marks.reserving(self.call, self.mirrors, self.gfid, at, self.xattrs):
+                self.brick.marks.set_initial(self.gfid, at, self.xattrs)
 
     def _set_owner_and_mode(self, dir_fd: int, name: bytes, st: os.stat_result) -> os.stat_result:
         """Set the owner and mode, given the current stat result. Return the updated one."""

@@ -154,13 +154,13 @@ class Handles:
             self.prepare(gfid)
             self.disk.link(name, handle, src_dir_fd=dir_fd, dst_dir_fd=self.fd, follow_symlinks=False)
 
-    def stage(self, gfid: Gfid, place: Place) -> bytes:
+    def stage(self, gfid: Gfid, place: Place, suffix: bytes = STAGED) -> bytes:
         """Create a directory's new handle in `NEW`, and return its path.
 
         `commit` then replaces the old handle atomically, so the directory is never without one.
         """
         self.prepare(gfid)
-        staged = NEW + b"/" + gfid.text.encode() + STAGED
+        staged = NEW + b"/" + gfid.text.encode() + suffix
         with suppress(FileNotFoundError):
             self.disk.unlink(staged, dir_fd=self.fd)
         self.disk.symlink(_target(place), staged, dir_fd=self.fd)
@@ -203,6 +203,8 @@ class Directories:
 
     disk: Disk
     root_fd: int
+    pinned: dict[Gfid, int] = field(factory=dict, init=False)
+    """Other directories that have no parent, and stay open."""
     _open: OrderedDict[Gfid, int] = field(factory=OrderedDict, init=False)
     _places: dict[Gfid, Place] = field(factory=dict, init=False)
     _verified: dict[Place, tuple[int, Gfid]] = field(factory=dict, init=False)
@@ -225,7 +227,7 @@ class Directories:
         if fd is not None:
             self._open.move_to_end(gfid)
             return fd
-        return self.root_fd if gfid == ROOT_GFID else None
+        return self.root_fd if gfid == ROOT_GFID else self.pinned.get(gfid)
 
     def add(self, gfid: Gfid, fd: int) -> None:
         self.drop(gfid)
@@ -274,6 +276,8 @@ class Directories:
         _caches.discard(self)
         while self._open:
             self.disk.close(self._open.popitem()[1])
+        while self.pinned:
+            self.disk.close(self.pinned.popitem()[1])
         while self._evicted:
             self.disk.close(self._evicted.pop())
 
@@ -348,12 +352,12 @@ class HandlesToSync:
             inner = {handle_name(gfid)[:5] for gfid in self.named}
             for folder in (*sorted(inner), *sorted({name[:2] for name in inner})):
                 with suppress(FileNotFoundError):  # the object has no handle: the file system lacks hard links
-                    _sync_directory(disk, glusterfs_fd, folder)
+                    sync_directory(disk, glusterfs_fd, folder)
             disk.fsync(glusterfs_fd)
         self.synced = True
 
 
-def _sync_directory(disk: Disk, glusterfs_fd: int, folder: bytes) -> None:
+def sync_directory(disk: Disk, glusterfs_fd: int, folder: bytes) -> None:
     fd = disk.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=glusterfs_fd)
     try:
         disk.fsync(fd)
@@ -382,6 +386,10 @@ class UnsyncedHandles:
         if self._count > UNSYNCED_MAX:
             self._named.clear()
             self._count, self._overflow = 0, self._number
+
+    def parents(self, gfid: Gfid) -> list[Gfid]:
+        """Return the directories in which an object has an unsynced name."""
+        return [parent for parent, there in self._named.items() if gfid in there]
 
     def of(self, parent: Gfid) -> HandlesToSync | None:
         """Return the handles that a sync of the directory must include if it starts now, or None."""

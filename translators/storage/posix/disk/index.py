@@ -17,6 +17,7 @@ from typing import TypeAlias
 from volgraph.graph import ROOT_GFID, Call, Gfid, XattropKind
 from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.common.parking import RECORD_KEY
 from volgraph.translators.storage.base import check_counter_name
 from volgraph.translators.storage.changelog import (
     AFR_PREFIX,
@@ -192,6 +193,7 @@ CHANGELOG_BYTES = 512
 ROOT_CHANGELOG_BYTES = 1024
 """The root also stores a mirror's membership and history, which grow."""
 
+_RESERVED = (AFR_PREFIX, RECORD_KEY)
 _PRE_OPS = (struct.pack(">3I", 1, 0, 0), struct.pack(">3I", 0, 0, 1))
 """What the pre-op of a data or entry change adds. Metadata changes are exempt: `removexattr` must work."""
 
@@ -248,7 +250,7 @@ class XattrWriter:
 
         The reserve applies only below a mirror. Healers are exempt, because they copy what a replica already has.
         """
-        if call.internal or call.client not in mirrors or all(key.startswith(AFR_PREFIX) for key in values):
+        if call.internal or call.client not in mirrors or all(key.startswith(_RESERVED) for key in values):
             return nullcontext()
         return self.metadata.reserving(gfid, at, values, ROOT_CHANGELOG_BYTES if gfid == ROOT_GFID else CHANGELOG_BYTES)
 

@@ -21,6 +21,7 @@ from volgraph.graph.runtime.mounts import kind_of, splits_hard_links
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code, Remedy, cause_of, refusal
 from volgraph.translators.common.mountpoints import check_mounted
+from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.base import RESERVED_IN_ROOT, VOLUME_ID_KEY
 
 from . import health, records
@@ -33,6 +34,7 @@ from .index import FOLDER, DiskIndex
 from .lockfile import FILE_NAME as OWNER_FILE
 from .lockfile import Owner
 from .metadata import GFID_KEY, InodeMetadata, reset_if_emptied, trusted_allowed
+from .parking import REPLACED
 from .paths import READ_DIRECTORY, itself, where
 from .recovery import drop_handles_without_gfid
 from .sidecar import FILE_NAME as SIDECAR_FILE
@@ -672,10 +674,12 @@ def _repair(brick: Brick) -> None:
 
     The sweep checks the handles later.
     """
-    for gfid in brick.metadata.lent():
-        restore_mode(brick, gfid)
     _empty(brick, UNLINKED, _recover_unlinked)
     _empty(brick, NEW, _recover_staged)
+    brick.parking.recover()
+    _empty(brick, NEW, _recover_replaced)
+    for gfid in brick.metadata.lent():
+        restore_mode(brick, gfid)
     empty_trash(brick)
 
 
@@ -701,6 +705,8 @@ def _recover_unlinked(brick: Brick, path: bytes, st: os.stat_result) -> None:
 
 def _recover_staged(brick: Brick, path: bytes, st: os.stat_result) -> None:
     """Remove an unfinished object, or commit the staged handle of a directory whose rename has completed."""
+    if path.endswith(REPLACED):
+        return
     if mode_bits.S_ISDIR(st.st_mode):
         in_trash = LANDFILL + b"/" + path.rpartition(b"/")[2]
         brick.disk.rename(path, in_trash, src_dir_fd=brick.fd, dst_dir_fd=brick.fd)
@@ -713,6 +719,11 @@ def _recover_staged(brick: Brick, path: bytes, st: os.stat_result) -> None:
         brick.handles.commit(moved, path)
         return
     brick.disk.unlink(path, dir_fd=brick.fd)
+
+
+def _recover_replaced(brick: Brick, path: bytes, st: os.stat_result) -> None:
+    if (gfid := _gfid_at_end(path.removesuffix(REPLACED))) is not None:
+        brick.parking.end_replacement(gfid, path)
 
 
 def _has_moved(brick: Brick, gfid: Gfid, staged: bytes) -> bool:
@@ -751,7 +762,7 @@ def adopt_copied_brick(brick: Brick, sidecar: SidecarMetadata) -> None:
     if not _is_copy(brick, sidecar):
         return
     with sidecar.renumbering():
-        waiting = deque([ROOT_GFID])
+        waiting = deque([ROOT_GFID, PARKING_GFID])
         while waiting:
             parent = waiting.popleft()
             for name, kind, gfid in sidecar.earlier_in(parent):

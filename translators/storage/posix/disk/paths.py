@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat as mode_bits
 from collections.abc import Callable
 from functools import lru_cache
 from typing import TypeAlias
 
-from volgraph.graph import ROOT_GFID, Gfid, Iatt
+from volgraph.graph import ROOT_GFID, Gfid, Iatt, fail
 from volgraph.graph._attrs import define
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
@@ -52,7 +53,8 @@ class Found:
 
     - `name`: the path from `itself` for a directory found by gfid; otherwise the handle or an entry name.
     - `gfid`: null if the object was added out of band and no lookup has assigned it a gfid.
-    - `hidden`: 1 if the handle is a hard link, which is excluded from the link count that callers see.
+    - `hidden`: 1 if the handle is a hard link, which is excluded from the link count that callers see. 2 if that
+      file is parked.
     - `readable`: `dir_fd` is the object itself, open for reading.
     """
 
@@ -110,6 +112,17 @@ def attempt(call: Callable[[], object], happened: Callable[[], bool]) -> OSError
             raise
         return error
     return None
+
+
+def attempt_if_empty(name: bytes, call: Callable[[], None], happened: Callable[[], bool]) -> OSError | None:
+    """Like `attempt`, for a call that needs an empty directory.
+
+    Some file systems return EEXIST for a non-empty one, which is raised as ENOTEMPTY.
+    """
+    try:
+        return attempt(call, happened)
+    except FileExistsError as error:
+        raise fail(errno.ENOTEMPTY, os.fsdecode(name)) from error
 
 
 def is_at(disk: Disk, dir_fd: int, name: bytes, st: os.stat_result) -> bool:

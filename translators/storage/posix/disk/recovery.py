@@ -18,8 +18,10 @@ import errno
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from itertools import chain, groupby
+from stat import S_IFREG
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid
+from volgraph.graph import NULL_GFID, ROOT_GFID, Entries, Entry, Gfid
 from volgraph.translators.common.nameless import Nameless, encode_page
 from volgraph.translators.storage.changelog import INDEXES, XATTROP
 
@@ -79,6 +81,25 @@ def nameless_page(brick: Brick, start: Gfid) -> bytes:
         if (found := brick.find_nameless(gfid)) is not None:
             files.append(Nameless(gfid, found.st.st_size, found.st.st_mtime_ns))
     return encode_page(files, NULL_GFID)
+
+
+def unverified_page(brick: Brick, offset: int, count: int) -> Entries:
+    """Return about `count` entries of the index of unverified objects. An offset is the start of a gfid.
+
+    On a brick with hard links this reads only handles, and may run on any thread.
+    """
+    entries: list[Entry] = []
+    if not brick.owner.suspect or not 0 <= offset < 1 << 56:
+        return Entries(entries, end=True)
+    start = Gfid(offset.to_bytes(7, "big") + bytes(9))
+    gfids = filter(None, _handles(brick, start)) if brick.links else brick.metadata.gfids(start, -1)
+    for _, group in groupby(chain([ROOT_GFID], gfids), key=lambda gfid: gfid[:2]):
+        if len(entries) >= count:
+            return Entries(entries)
+        for gfid in sorted(set(group)):
+            if gfid >= start and brick.parking.is_unverified(gfid) and brick.find_nameless(gfid) is None:
+                entries.append(Entry(gfid.text.encode(), int.from_bytes(gfid[:7], "big") + 1, S_IFREG >> 12))
+    return Entries(entries, end=True)
 
 
 def drop_nameless(brick: Brick, gfid: Gfid) -> None:

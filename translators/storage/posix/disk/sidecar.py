@@ -25,6 +25,7 @@ from typing import Any, ClassVar
 from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.status import Remedy, refusal
+from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.base import is_visible_xattr
 from volgraph.translators.storage.changelog import index_of
 
@@ -128,7 +129,8 @@ class SidecarMetadata(InodeMetadata):
         )
         if row is None or row[1] != mode_bits.S_IFMT(st.st_mode):
             return None
-        return Gfid(row[0]), tuple(row[2:4]) == place or tuple(row[4:6]) == place
+        is_parked = place[0] == PARKING_GFID and place[1].startswith(row[0].hex().encode())
+        return Gfid(row[0]), is_parked or tuple(row[2:4]) == place or tuple(row[4:6]) == place
 
     def record(self, gfid: Gfid, at: Where, st: os.stat_result, place: Place, new: bool = False) -> None:
         with self.together():
@@ -227,7 +229,8 @@ class SidecarMetadata(InodeMetadata):
     def before_rename(self, found: Found, new: Place) -> None:
         if not found.hidden:
             self._do("UPDATE objects SET other_parent = ?, other_name = ? WHERE gfid = ?", *new, found.gfid)
-            if found.is_dir:  # no hard link could identify a directory after a power loss
+            # No hard link could identify a directory after a power loss. The name of a parked one does.
+            if found.is_dir and new[0] != PARKING_GFID:
                 self.sync()
 
     def after_rename(self, found: Found, at: Where, old: Place, new: Place) -> None:

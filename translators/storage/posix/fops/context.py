@@ -13,7 +13,7 @@ from typing import Any
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, Xdata, fail
 from volgraph.graph._attrs import define
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, SUSPECT_KEY
+from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, STRICT_KEY, SUSPECT_KEY
 from volgraph.translators.storage.base import (
     XATTR_NAMESPACES,
     check_name,
@@ -67,6 +67,12 @@ class ObjectResolver:
         check_name(loc.parent, loc.name)
         return brick.find_and_repair(loc.parent, dir_fd, loc.name)
 
+    def copy_at(self, call: Call, loc: Loc) -> Found:
+        """Like `found`, but a strict request also finds a destroyed file that is still open."""
+        if self.node.brick.unlinked and call.asked(STRICT_KEY) is not None and (found := self.still_open(loc.gfid)):
+            return found
+        return self.found(loc)
+
     # --- open files --------------------------------------------------------------------------------------------------
 
     def keep(self, fd: Fd, slot: Slot) -> None:
@@ -76,6 +82,13 @@ class ObjectResolver:
         self.open_slots.add(slot)
         if isinstance(slot, OpenFile):
             node.brick.opened(slot.gfid)
+
+    def recount_links(self, gfid: Gfid) -> None:
+        """Correct the link count that a file's fds report, after it has entered or left parking."""
+        brick = self.node.brick
+        for slot in self.open_slots if gfid in brick.opens else ():
+            if slot.gfid == gfid and slot.hidden:
+                slot.hidden = brick.parking.hidden_links(gfid)
 
     def check_unopened(self, fd: Fd) -> None:
         if self.node in fd.slots:
@@ -122,6 +135,7 @@ class ObjectResolver:
                 descriptor = self.node.disk.open(found.name, READ_DIRECTORY, dir_fd=found.dir_fd)
             else:
                 descriptor = self.open_file(OPEN_AGAIN, found, slot.flags & ~os.O_TRUNC).fd
+                slot.hidden = found.hidden
                 brick.opened(slot.gfid)
         self.open_slots.add(slot)
         return descriptor
@@ -269,6 +283,8 @@ class XdataReplies:
         if key == CONTENT_KEY:
             wanted = iatt.is_file and isinstance(value, int) and iatt.size <= min(value, CONTENT_MAX)
             return self._content(iatt, at) if wanted and access_checks.may_read(brick, call, at) else None
+        if key == STRICT_KEY:
+            return brick.parking.copy_state(iatt, place).pack()
         if key == DRIFT_KEY:
             st = iatt.st
             return brick.stamps.drift(iatt.gfid, st) if iatt.is_file and isinstance(st, os.stat_result) else None

@@ -8,8 +8,8 @@ from __future__ import annotations
 import errno
 import os
 import stat as mode_bits
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import lru_cache
 
 from volgraph.graph import (
@@ -39,16 +39,21 @@ from volgraph.graph.features import (
     resolve_by_lookups,
     unresolved,
 )
-from volgraph.graph.xdata import CONTENTS_KEY, NAMELESS_KEY, NAMESAKE, NAMESAKES_KEY, PRE_IMAGE_KEY
+from volgraph.graph.xdata import CONTENTS_KEY, NAMELESS_KEY, NAMESAKE, NAMESAKES_KEY, PRE_IMAGE_KEY, STRICT_KEY
 from volgraph.translators.common.missed_changes import refuse_others
+from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID
 from volgraph.translators.storage.base import (
     RESERVED_IN_ROOT,
     check_device,
+    check_internal,
     check_name,
+    check_parked_creation,
+    is_forced,
     is_heal_create,
     is_pattern,
     requested_file,
     requested_gfid,
+    strict_request,
 )
 from volgraph.translators.storage.changelog import AFR_PREFIX, INDEX_OF_GFID
 
@@ -56,12 +61,13 @@ from ..disk import access_checks
 from ..disk.access_checks import retry_with_owner_access
 from ..disk.brick import Brick
 from ..disk.create import Build, Creation, remove_tree
-from ..disk.handles import handle_name
-from ..disk.paths import Found, Place, attempt, is_at, is_gone, link_to, where
+from ..disk.paths import READ_DIRECTORY, Found, Place, attempt_if_empty, is_gone, link_to, where
 from ..fds import OPEN_FLAGS, OpenFile
 from ..lifecycle import PosixLifecycle
 from .context import ObjectResolver, XdataReplies
 from .times import ClientTimes
+
+_VIRTUAL = frozenset((*INDEX_OF_GFID, PARKING_GFID, UNVERIFIED_INDEX_GFID))
 
 RMDIR_TREE = 1
 """The rmdir flag that removes a directory recursively."""
@@ -75,6 +81,7 @@ class EntryFops:
     objects: ObjectResolver
     xdata: XdataReplies
     times: ClientTimes
+    _last_serial: int = field(init=False, default=0)
 
     @retry_with_owner_access
     def lookup(self, call: Call, loc: Loc) -> ReadyReply[LookedUp]:
@@ -88,7 +95,7 @@ class EntryFops:
         if loc.parent in INDEX_OF_GFID:  # index entries are gfids of objects, but cannot be looked up
             raise fail(errno.ENOENT, os.fsdecode(loc.name))
         brick.check_location(loc.parent)
-        parent_fd = self._parent(loc)
+        parent_fd = self._parking(call, loc) if loc.parent == PARKING_GFID else self._parent(loc)
         if call.uid:
             access_checks.check_search(brick, call, parent_fd)
         found = brick.find_and_repair(loc.parent, parent_fd, loc.name)
@@ -101,11 +108,11 @@ class EntryFops:
         return ReadyReply(LookedUp(iatt, self._parent_iatt(call, loc.parent, parent_fd), answers))
 
     def _lookup_gfid(self, call: Call, gfid: Gfid) -> LookedUp:
-        if gfid in INDEX_OF_GFID:
+        if gfid in _VIRTUAL:
             return LookedUp(self._index_iatt(gfid))
         self.node.brick.check_location(gfid)
         try:
-            found = self.node.brick.find(gfid)
+            found = self.objects.copy_at(call, Loc(gfid))
         except OSError as error:
             if error.errno != errno.ESTALE:
                 raise
@@ -156,7 +163,7 @@ class EntryFops:
         def build(dir_fd: int, name: bytes, mode: int) -> int:
             return self.node.disk.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, mode, dir_fd=dir_fd)
 
-        making = self._creation(call, loc, self._parent(loc), mode_bits.S_IFREG, mode, umask, build)
+        making = self._creation(call, loc, self._parent_of_new(call, loc), mode_bits.S_IFREG, mode, umask, build)
         if self.node.brick.unlinked and is_heal_create(call):
             self.node.close_unlinked(requested_gfid(call))
         if file is not None:
@@ -221,7 +228,7 @@ class EntryFops:
         return Made(now.iatt, parent, parent)
 
     def _make(self, call: Call, loc: Loc, kind: int, mode: int, umask: int, build: Build) -> Made:
-        making = self._creation(call, loc, self._parent(loc), kind, mode, umask, build)
+        making = self._creation(call, loc, self._parent_of_new(call, loc), kind, mode, umask, build)
         return self._made(making, making.run())
 
     def _creation(
@@ -246,6 +253,9 @@ class EntryFops:
 
     def _made(self, making: Creation, iatt: Iatt) -> Made:
         call, parent = making.call, making.loc.parent
+        if parent == PARKING_GFID:
+            making.brick.parking.names[iatt.gfid] = making.loc.name
+            iatt = making.brick.find(iatt.gfid).iatt
         if not call.attributes:
             return Made(iatt)
         return Made(iatt, Iatt(parent, making.parent_st), Iatt(parent, self.node.disk.fstat(making.parent_fd)))
@@ -256,6 +266,10 @@ class EntryFops:
         nameless = brick.find_nameless(old.gfid) if not call.uid and call.asked(NAMELESS_KEY) else None
         found = nameless or self.objects.found(old)
         parent_fd = self._parent(new)
+        if is_forced(call) and found.gfid in brick.parking.names:
+            return ReadyReply(self._unpark(call, found, new))
+        if found.gfid in brick.parking.names:
+            raise fail(errno.ENOENT, old.gfid.text)
         if call.uid:
             access_checks.check_link(brick, call, found, parent_fd, new.name)
         if found.is_dir:
@@ -283,18 +297,30 @@ class EntryFops:
             xdata = {"get-link-count": found.names_left, **(xdata or {})}
         disk, parent_fd = self.node.disk, found.dir_fd
         pre = Iatt(loc.parent, disk.fstat(parent_fd)) if call.attributes else None
-        try:
-            disk.unlink(loc.name, dir_fd=parent_fd)
-        except OSError:
-            if is_gone(disk, parent_fd, loc.name):  # the unlink took effect despite the error
-                self._name_gone(found, loc)
-            raise
-        self._name_gone(found, loc)
+        parks, xdata = self._plan_removal(call, found, loc, xdata)
+        if parks:
+            self._park(call, found, loc)
+        else:
+            self._unlink(found, loc)
         return ReadyReply(Removed(pre, Iatt(loc.parent, disk.fstat(parent_fd)) if pre else None, xdata))
+
+    def _unlink(self, found: Found, loc: Loc) -> None:
+        brick, place = self.node.brick, (loc.parent, loc.name)
+        try:
+            brick.disk.unlink(loc.name, dir_fd=found.dir_fd)
+        except OSError:
+            if is_gone(brick.disk, found.dir_fd, loc.name):  # the unlink took effect despite the error
+                brick.name_gone(found, place)
+            raise
+        brick.name_gone(found, place)
+        if loc.parent == PARKING_GFID:
+            brick.parking.forget(found.gfid)
+            self.objects.recount_links(found.gfid)
 
     def _to_remove(self, call: Call, loc: Loc) -> Found:
         """Find the entry to remove and check the caller's permission. Raises ENOENT, EACCES or EPERM."""
-        parent_fd = self._parent(loc)
+        destroys = loc.parent == PARKING_GFID and strict_request(call) is None
+        parent_fd = self._parking(call, loc) if destroys else self._parent(loc)
         if call.uid:
             access_checks.check_search(self.node.brick, call, parent_fd)
         found = self.node.brick.find_and_repair(loc.parent, parent_fd, loc.name)
@@ -314,14 +340,6 @@ class EntryFops:
         refuse_others(expected, gone.gfid if gone else None, moved.gfid if moved else None)
         shown = self.times.shown
         return self.node.brick.missed.stood(shown(gone.iatt) if gone else None, shown(moved.iatt) if moved else None)
-
-    def _name_gone(self, found: Found, loc: Loc) -> None:
-        """Update the bookkeeping after a name of a non-directory was removed or replaced."""
-        if found.names_left <= 1:
-            self.node.brick.clean_up(found)
-        elif found.hidden:
-            at = where(self.node.brick.fd, handle_name(found.gfid))
-            self.node.brick.metadata.unlinked(found.gfid, at, (loc.parent, loc.name))
 
     def _unlist(self, call: Call, loc: Loc) -> Removed:
         """Remove a heal index entry. An object that still has nonzero counters is listed again at its next xattrop."""
@@ -347,14 +365,17 @@ class EntryFops:
             raise fail(errno.ENOTDIR, os.fsdecode(loc.name))
         xdata = self._pre_images(call, found) if call.xdata else None
         pre = self._parent_iatt(call, loc.parent, parent_fd)
-        if xflags & RMDIR_TREE:
+        parks, xdata = self._plan_removal(call, found, loc, xdata)
+        if parks:
+            self._park(call, found, loc)
+        elif xflags & RMDIR_TREE:
             if call.uid and not access_checks.exempt(brick, call):
                 raise fail(errno.EPERM, os.fsdecode(loc.name))  # it could remove other users' files
             remove_tree(brick, found)
         else:
             disk, name = self.node.disk, loc.name
-            failed = _or_enotempty(
-                loc, lambda: disk.rmdir(name, dir_fd=parent_fd), lambda: is_gone(disk, parent_fd, name)
+            failed = attempt_if_empty(
+                name, lambda: disk.rmdir(name, dir_fd=parent_fd), lambda: is_gone(disk, parent_fd, name)
             )
             brick.clean_up(found)
             if failed is not None:
@@ -377,66 +398,97 @@ class EntryFops:
         if moves and call.uid:
             access_checks.check_rename(brick, call, source, (old_fd, new_fd), target)
         xdata = self._pre_images(call, target, source) if call.xdata else None
-        if moves:
-            self._move(source, target, new_fd, old, new)
+        parks, xdata = self._plan_removal(call, target, new, xdata) if moves else (False, xdata)
+        if parks and target is not None:
+            with self._parking_victim(source, target, new):
+                brick.move(source, None, new_fd, (old.parent, old.name), (new.parent, new.name))
+        elif moves:
+            brick.move(source, target, new_fd, (old.parent, old.name), (new.parent, new.name))
         if not call.attributes:
             return ReadyReply(Renamed(source.iatt, xdata=xdata))
         st = self.node.disk.stat(new.name, dir_fd=new_fd, follow_symlinks=False)
         post_old, post_new = self._parent_iatts(call, old, old_fd, new, new_fd)
         return ReadyReply(Renamed(Iatt(source.gfid, st, source.hidden), pre_old, post_old, pre_new, post_new, xdata))
 
-    def _move(self, source: Found, target: Found | None, new_fd: int, old: Loc, new: Loc) -> None:
-        """Rename an object and update its handle and metadata.
+    # --- parking -----------------------------------------------------------------------------------------------------
 
-        A directory's new handle is staged before the rename and committed after it. A failed rename therefore changes
-        nothing, and the next lookup of the name repairs a crash in between. The rename cannot be undone, so all later
-        steps run even if one of them fails.
-        """
-        brick, place = self.node.brick, (new.parent, new.name)
-        brick.metadata.sync_earlier_move(source)
-        staged = brick.handles.stage(source.gfid, place) if source.is_dir and source.gfid != NULL_GFID else None
+    def _plan_removal(
+        self, call: Call, found: Found | None, loc: Loc, xdata: Xdata | None
+    ) -> tuple[bool, Xdata | None]:
+        """Return whether an object that loses a name is to be parked, and the xdata of the reply."""
+        if found is None or strict_request(call) is None:
+            return False, xdata
+        if found.gfid == NULL_GFID:
+            raise fail(errno.ENODATA, os.fsdecode(loc.name))
+        self.node.brick.parking.removals[loc.parent] = object()
+        return found.is_dir or found.names_left <= 1, {**(xdata or {}), STRICT_KEY: bytes(found.gfid)}
+
+    def _park(self, call: Call, found: Found, loc: Loc) -> None:
+        with self._moving(found):
+            if found.is_dir and not is_forced(call):
+                self._require_empty(found)
+            self.node.brick.parking.park(found, loc.parent, self._next_serial())
+
+    def _unpark(self, call: Call, found: Found, new: Loc) -> Made:
+        pre = self._parent_iatt(call, new.parent, self._parent(new))
+        with self._moving(found):
+            self.node.brick.parking.unpark(found.gfid, (new.parent, new.name))
+        return Made(self.node.brick.find(found.gfid).iatt, pre, self._parent_iatt(call, new.parent, self._parent(new)))
+
+    @contextmanager
+    def _parking_victim(self, source: Found, victim: Found, loc: Loc) -> Iterator[None]:
+        """Bracket a rename. The kernel may not see the victim, so its checks are made here."""
+        if source.is_dir != victim.is_dir:
+            raise fail(errno.ENOTDIR if source.is_dir else errno.EISDIR, os.fsdecode(loc.name))
+        with self._moving(victim):
+            if victim.is_dir:
+                self._require_empty(victim)
+            with self.node.brick.parking.replacing(victim, loc.parent, self._next_serial()):
+                yield
+
+    @contextmanager
+    def _moving(self, found: Found) -> Iterator[None]:
+        """Bracket a move into or out of parking. Unlike a removal, that needs permissions on a directory itself."""
+        brick = self.node.brick
         try:
-            brick.metadata.before_rename(source, place)
-            failed = _or_enotempty(
-                new,
-                lambda: self.node.disk.rename(old.name, new.name, src_dir_fd=source.dir_fd, dst_dir_fd=new_fd),
-                lambda: is_at(self.node.disk, new_fd, new.name, source.st),
-            )
-        except OSError:
-            if staged is not None:
-                with suppress(OSError):
-                    self.node.disk.unlink(staged, dir_fd=brick.fd)
-            brick.metadata.rename_failed(source)
-            raise
-        try:
-            if target is not None:
-                self._replaced(target, new)
+            with access_checks.with_owner_access(brick, [found.gfid] if found.is_dir and not brick.privileged else []):
+                yield
         finally:
-            try:
-                if staged is not None:
-                    brick.directories.moves(source.gfid)
-                    brick.handles.commit(source.gfid, staged)
-            finally:
-                if source.gfid != NULL_GFID:
-                    brick.unsynced_handles.named(new.parent, source.gfid)
-                    if old.parent != new.parent:
-                        brick.unsynced_handles.named(old.parent, source.gfid)
-                    at = where(brick.fd, handle_name(source.gfid))
-                    brick.metadata.after_rename(source, at, (old.parent, old.name), place)
-        if failed is not None:
-            raise failed
+            self.objects.recount_links(found.gfid)
 
-    def _replaced(self, target: Found, loc: Loc) -> None:
-        if target.is_dir:
-            self.node.brick.clean_up(target)
-        else:
-            self._name_gone(target, loc)
+    def _require_empty(self, found: Found) -> None:
+        disk = self.node.disk
+        fd = disk.open(found.name, READ_DIRECTORY, dir_fd=found.dir_fd)
+        try:
+            with disk.scandir(fd) as entries:
+                if any(True for _ in entries):
+                    raise fail(errno.ENOTEMPTY, os.fsdecode(found.name))
+        finally:
+            disk.close(fd)
+
+    def _next_serial(self) -> int:
+        self._last_serial = max(self._last_serial + 1, self.node.seams.clock.time_ns())
+        return self._last_serial
+
+    def _parking(self, call: Call, loc: Loc) -> int:
+        """Like `_parent`, for an entry of the parking directory."""
+        check_internal(call, loc.name)
+        check_name(loc.parent, loc.name)
+        if not self.node.brick.parking.exists:
+            raise fail(errno.ENOENT, os.fsdecode(loc.name))
+        return self.node.brick.directory(PARKING_GFID)
+
+    def _parent_of_new(self, call: Call, loc: Loc) -> int:
+        if loc.parent != PARKING_GFID:
+            return self._parent(loc)
+        check_parked_creation(call, loc.name)
+        return self.node.brick.parking.create()
 
     # --- parents -----------------------------------------------------------------------------------------------------
 
     def _parent(self, loc: Loc) -> int:
         """Validate the name in `loc`, and return the descriptor of its parent directory."""
-        if loc.parent in INDEX_OF_GFID:
+        if loc.parent in _VIRTUAL:
             raise fail(errno.EPERM, os.fsdecode(loc.name))
         fd = self.node.brick.directory(loc.parent)
         check_name(loc.parent, loc.name)
@@ -450,17 +502,6 @@ class EntryFops:
     ) -> tuple[Iatt | None, Iatt | None]:
         iatt = self._parent_iatt(call, old.parent, old_fd)
         return iatt, iatt if old_fd == new_fd else self._parent_iatt(call, new.parent, new_fd)
-
-
-def _or_enotempty(loc: Loc, call: Callable[[], None], happened: Callable[[], bool]) -> OSError | None:
-    """Like `attempt`, for a call that needs an empty directory.
-
-    Some file systems return EEXIST for a non-empty one, which is raised as ENOTEMPTY.
-    """
-    try:
-        return attempt(call, happened)
-    except FileExistsError as error:
-        raise fail(errno.ENOTEMPTY, os.fsdecode(loc.name)) from error
 
 
 # --- fast path resolution ---------------------------------------------------------------------------------------------

@@ -42,7 +42,8 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import APPEND_KEY, BATCH_FSYNC_KEY, SYNC_DIR_ONLY_KEY, XATTR_BARRIER_KEY
-from volgraph.translators.storage.base import OFFSET_MAX, check_offset
+from volgraph.translators.common.parking import PARKING_GFID
+from volgraph.translators.storage.base import OFFSET_MAX, check_internal, check_offset
 
 from ..disk import access_checks
 from ..disk.metadata import InodeMetadata
@@ -50,6 +51,7 @@ from ..disk.paths import READ_DIRECTORY
 from ..fds import O_SYNC, OPEN_FLAGS, WRITING, OpenDirectory, OpenFile, Slot
 from ..lifecycle import PosixLifecycle
 from .context import ObjectResolver, XdataReplies
+from .durability import Durability
 
 # --- reusable read buffers --------------------------------------------------------------------------------------------
 
@@ -193,9 +195,11 @@ class ContentFops:
     """The flag for a non-blocking read, or 0 if the file system or Python does not support it."""
     _buffers: Buffers = field(init=False, factory=Buffers, repr=False)
     gathered: SyncBatcher = field(init=False, repr=False)
+    durability: Durability = field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         self.gathered = SyncBatcher(self.node)
+        self.durability = Durability(self.node, self.objects, self.gathered.sync)
 
     def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> ReadyReply[Acknowledged]:
         objects = self.objects
@@ -349,6 +353,9 @@ class ContentFops:
         return self._sync_with_handles(slot, _sync, self.node.disk, self.node.brick.metadata, *what)
 
     def fsyncdir(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Acknowledged]:
+        if fd.gfid == PARKING_GFID:
+            check_internal(call, fd.gfid.text)
+            return self.durability.sync_removals()
         if self.gathered.wanted(call):
             if not self.gathered.possible:
                 return self.gathered.sync_separately(partial(self.node.fsyncdir, call.with_xdata(None), fd, datasync))

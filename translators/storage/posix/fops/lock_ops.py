@@ -26,6 +26,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.running import CHANGING_FOPS, settle_with
+from volgraph.translators.storage.base import strict_request
 
 from ..fds import Slot
 from ..lifecycle import Dispatch, PosixLifecycle
@@ -58,7 +59,8 @@ class LockFops:
         return self.node._lk_on_fd(call, fd, slot is not None, gfid, command, flock)
 
     def inodelk(self, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock) -> Awaitable[Acknowledged]:
-        gfid = loc.gfid if flock.type == LockType.UNLOCK else self.objects.found(loc).gfid
+        may_be_absent = flock.type == LockType.UNLOCK or strict_request(call) is not None
+        gfid = loc.gfid if may_be_absent else self.objects.found(loc).gfid
         return self.node.locks.inodelk(call, domain, gfid, command, flock)
 
     def finodelk(self, call: Call, domain: str, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Acknowledged]:
@@ -149,9 +151,9 @@ class WorkerLockFops(LockFops):
     def inodelk(
         self, call: Call, domain: str, target: Loc | Fd, command: LockCommand, flock: Flock
     ) -> Awaitable[Acknowledged]:
-        unlocking = flock.type == LockType.UNLOCK
+        may_be_absent = flock.type == LockType.UNLOCK or strict_request(call) is not None
         return self._with_object(
-            target, unlocking, lambda gfid: self.node.locks.inodelk(call, domain, gfid, command, flock)
+            target, may_be_absent, lambda gfid: self.node.locks.inodelk(call, domain, gfid, command, flock)
         )
 
     def entrylk(
@@ -177,16 +179,16 @@ class WorkerLockFops(LockFops):
         return self.entrylk(call, domain, fd, name, command, type)
 
     def _with_object(
-        self, target: Loc | Fd, unlocking: bool, act: Callable[[Gfid], ReadyReply[R] | ReplyFuture[R]]
+        self, target: Loc | Fd, may_be_absent: bool, act: Callable[[Gfid], ReadyReply[R] | ReplyFuture[R]]
     ) -> ReadyReply[R] | ReplyFuture[R]:
         """Call `act` with the object's gfid once the worker thread has resolved it.
 
-        An unlock, or an fd that is open here, needs no resolution.
+        An object that may be absent, or an fd that is open here, needs no resolution.
         """
         self.node.check_up()
         if isinstance(target, Fd) and self.node in target.slots:
             return act(self.objects.gfid_of(target))
-        if unlocking:
+        if may_be_absent:
             return act(target.gfid)
         found = self.node.run_on_worker(self._gfid_at, target)
         if isinstance(found, ReadyReply):

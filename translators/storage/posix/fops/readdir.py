@@ -5,18 +5,20 @@ from __future__ import annotations
 import errno
 import os
 import stat as mode_bits
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Acknowledged, Call, Entries, Entry, Fd, Loc, ReadyReply, fail
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import DAMAGED, UNUSABLE
-from volgraph.translators.storage.base import RESERVED_IN_ROOT
+from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID
+from volgraph.translators.storage.base import RESERVED_IN_ROOT, check_internal
 from volgraph.translators.storage.changelog import INDEX_OF_GFID
 
 from ..disk import access_checks
 from ..disk.access_checks import retry_with_owner_access
 from ..disk.paths import READ_DIRECTORY
+from ..disk.recovery import unverified_page
 from ..fds import ListingSnapshot, OpenDirectory
 from ..lifecycle import PosixLifecycle
 from .context import ObjectResolver, XdataReplies
@@ -28,6 +30,7 @@ ENTRY_BYTES_WITH_IATT = 192
 """The per-entry overhead, excluding the name, that counts against the size requested from readdir."""
 
 _FILE_KIND = mode_bits.S_IFREG >> 12
+_VIRTUAL = {**INDEX_OF_GFID, UNVERIFIED_INDEX_GFID: "unverified", PARKING_GFID: "parking"}
 
 
 @define(eq=False)
@@ -50,7 +53,7 @@ class ListingFops:
 
     def _open_directory(self, call: Call, loc: Loc, anonymous: bool = False) -> OpenDirectory:
         """Open a directory or a heal index. Raises ENOTDIR or EACCES."""
-        index = INDEX_OF_GFID.get(loc.gfid)
+        index = _VIRTUAL.get(loc.gfid)
         if index is not None:
             if call.uid and not access_checks.exempt(self.node.brick, call):
                 raise fail(errno.EACCES, loc.gfid.text)
@@ -70,12 +73,14 @@ class ListingFops:
         return OpenDirectory(descriptor, found.gfid)
 
     @retry_with_owner_access
-    def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> ReadyReply[Entries]:
+    def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
         with self._directory(call, fd) as slot:
+            if slot.gfid == UNVERIFIED_INDEX_GFID:
+                return self._unverified(size, offset)
             return ReadyReply(self._list(slot, size, offset, ENTRY_BYTES, self._entry))
 
     @retry_with_owner_access
-    def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> ReadyReply[Entries]:
+    def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
         """List entries with their attributes.
 
         An entry has no iatt if it was added out of band and no lookup has assigned it a gfid yet, or if the caller may
@@ -86,12 +91,23 @@ class ListingFops:
             return self._full_entry(call, slot, name, kind, number)
 
         with self._directory(call, fd) as slot:
-            names_alone = slot.index or (call.uid and not access_checks.may_search(self.node.brick, call, slot.fd))
-            build = self._entry if names_alone else full
+            if slot.gfid == UNVERIFIED_INDEX_GFID:
+                return self._unverified(size, offset)
+            may_search = not call.uid or access_checks.may_search(self.node.brick, call, slot.fd)
+            build = full if may_search and slot.gfid not in INDEX_OF_GFID else self._entry
             return ReadyReply(self._list(slot, size, offset, ENTRY_BYTES_WITH_IATT, build))
+
+    def _unverified(self, size: int, offset: int) -> Awaitable[Entries]:
+        node, brick = self.node, self.node.brick
+        count = max(min(size, LISTING_BYTES_MAX) // (2 * ENTRY_BYTES_WITH_IATT), 1)
+        if node.uses_worker or not brick.links:
+            return ReadyReply(unverified_page(brick, offset, count))
+        return node.run_on_worker(unverified_page, brick, offset, count)
 
     @contextmanager
     def _directory(self, call: Call, fd: Fd) -> Iterator[OpenDirectory]:
+        if self.objects.gfid_of(fd) == PARKING_GFID:
+            check_internal(call, fd.gfid.text)
         slot = fd.slots.get(self.node)
         if slot is not None:
             if not isinstance(slot, OpenDirectory):
@@ -131,6 +147,9 @@ class ListingFops:
 
     def _named(self, slot: OpenDirectory) -> Iterator[tuple[bytes, int]]:
         """Yield every name with its dirent type."""
+        if slot.gfid == PARKING_GFID:
+            yield from ((name, 0) for name in self.node.brick.parking.names.values())
+            return
         if slot.index is not None:
             for gfid in self.node.brick.index.listed[slot.index]:
                 yield gfid.text.encode(), _FILE_KIND
@@ -151,8 +170,9 @@ class ListingFops:
         A damaged or unusable object is listed without attributes, as in `ls -l`, so that it does not hide the other
         entries.
         """
+        dir_fd = self.node.brick.directory(PARKING_GFID) if slot.gfid == PARKING_GFID else slot.fd
         try:
-            found = self.node.brick.find_and_repair(slot.gfid, slot.fd, name)
+            found = self.node.brick.find_and_repair(slot.gfid, dir_fd, name)
         except FileNotFoundError:
             return None
         except OSError as error:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from socket import gethostname
 
 from volgraph.graph import ROOT_GFID, Acknowledged, Call, Fd, Gfid, Iatt, Loc, ReadyReply, XattropKind, Xattrs, fail
 from volgraph.graph._attrs import define
 from volgraph.graph.xdata import BASELINE_KEY, HANDLE_TIME_KEY, MISSED_KEY, NAMELESS_KEY, PATH_KEY, SUSPECT_KEY
 from volgraph.translators.common.nameless import requested_gfid
+from volgraph.translators.common.parking import Request
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage.base import (
     check_trust,
@@ -19,6 +20,7 @@ from volgraph.translators.storage.base import (
     check_xattrs,
     is_internal_xattr,
     is_visible_xattr,
+    strict_request,
     unknown_path,
 )
 from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY, XATTROP, apply_xattrop, index_of
@@ -32,6 +34,7 @@ from ..disk.paths import Found, Where
 from ..disk.recovery import drop_nameless, nameless_page
 from ..lifecycle import PosixLifecycle
 from .context import ObjectResolver, XdataReplies
+from .durability import Durability
 
 PATHINFO = "trusted.glusterfs.pathinfo"
 """A virtual xattr of the root that gives the brick's location. A GlusterFS healer crawls only its own host's bricks."""
@@ -50,6 +53,7 @@ class XattrFops:
     node: PosixLifecycle
     objects: ObjectResolver
     xdata: XdataReplies
+    durability: Durability
 
     def getxattr(self, call: Call, loc: Loc, name: str | None) -> ReadyReply[Xattrs]:
         found = self.objects.found(loc)
@@ -113,6 +117,7 @@ class XattrFops:
     def _trust(self, call: Call, loc: Loc, values: Mapping[str, bytes]) -> Acknowledged:
         check_trust(call, loc.gfid, values)
         self.node.brick.owner.trust()
+        self.node.brick.parking.verified.clear()
         self.node.suspect = False
         return Acknowledged()
 
@@ -159,10 +164,38 @@ class XattrFops:
 
     # --- xattrop -----------------------------------------------------------------------------------------------------
 
-    def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> ReadyReply[Xattrs]:
-        return ReadyReply(self._xattrop(call, self.objects.found(loc), kind, values))
+    def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
+        def apply() -> ReadyReply[Xattrs]:
+            return ReadyReply(self._xattrop(call, self.objects.copy_at(call, loc), kind, values))
 
-    def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> ReadyReply[Xattrs]:
+        request = strict_request(call)
+        return self._synced(call, self.objects.copy_at(call, loc).gfid, request, apply) if request else apply()
+
+    def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
+        if request := strict_request(call):
+            return self._synced(call, self.objects.gfid_of(fd), request, lambda: self._fxattrop(call, fd, kind, values))
+        return self._fxattrop(call, fd, kind, values)
+
+    def _synced(
+        self, call: Call, gfid: Gfid, request: Request, apply: Callable[[], Awaitable[Xattrs]]
+    ) -> Awaitable[Xattrs]:
+        """Apply an xattrop between the requested syncs. The caller's locks outlast all of it."""
+        then = self.durability.then
+
+        def sync(flag: Request) -> Awaitable[object]:
+            return self.durability.sync_object(gfid) if flag in request else ReadyReply(None)
+
+        def finish(result: Xattrs) -> ReadyReply[Xattrs]:
+            if Request.VERIFY in request:
+                self.node.brick.parking.verify(gfid)
+            return ReadyReply(result)
+
+        applied = then(sync(Request.SYNC_BEFORE), lambda _: apply())
+        reply = then(applied, lambda result: then(sync(Request.SYNC_AFTER), lambda _: finish(result)))
+        self.node.running_changes.track(reply, (call, Loc(gfid)))
+        return reply
+
+    def _fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> ReadyReply[Xattrs]:
         slot = fd.slots.get(self.node)
         if slot is None:
             found = self.objects.unopened(fd)

@@ -1,0 +1,132 @@
+"""The syncs that a mirror with `strict-writes` requests (see `common.parking`).
+
+A few objects are synced one by one, because a syncfs also waits for all unrelated writes. Many share one syncfs.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+from volgraph.graph import Acknowledged, Gfid, ReadyReply, ReplyFuture
+from volgraph.graph._attrs import define, field
+from volgraph.graph.running import settle_with
+from volgraph.translators.common.parking import PARKING_GFID
+
+from ..disk.brick import Brick
+from ..disk.paths import READ_DIRECTORY, READ_FILE
+from ..fds import OpenFile
+from ..lifecycle import PosixLifecycle
+from .context import ObjectResolver
+
+SEPARATE_MAX = 16
+"""The number of objects that are synced one by one at any time."""
+
+
+@define(eq=False)
+class Durability:
+    """Syncs objects of any type by gfid. In worker mode all replies are immediate."""
+
+    node: PosixLifecycle
+    objects: ObjectResolver
+    shared_syncfs: Callable[[], Awaitable[object]]
+    _running: int = field(init=False, default=0)
+    _synced_brick: Brick | None = field(init=False, default=None)
+    """The brick on which a syncfs has covered what a killed process left unsynced."""
+
+    def then(self, first: Awaitable[Any], step: Callable[[Any], Awaitable[Any]]) -> Awaitable[Any]:
+        """Call `step` with the result of `first`, unless the brick has dropped its locks meanwhile."""
+        if isinstance(first, ReadyReply):
+            return step(first.value)
+        assert isinstance(first, ReplyFuture)
+        reply, locks = ReplyFuture[Any](), self.node.locks
+
+        def proceed() -> Awaitable[Any]:
+            if self.node.fault or self.node.locks is not locks:
+                raise self.node.down_error()
+            return step(first.result())
+
+        first.when_settled(partial(settle_with, reply, proceed))
+        return reply
+
+    def sync_removals(self) -> Awaitable[Acknowledged]:
+        """Implement fsyncdir of the parking directory."""
+        parking = self.node.brick.parking
+        covered = [(unsynced, dict(unsynced)) for unsynced in (parking.removals, parking.destroyed)]
+
+        def forget(_: object) -> ReadyReply[Acknowledged]:
+            for unsynced, before in covered:
+                for gfid, _ in unsynced.items() & before.items():
+                    del unsynced[gfid]
+            return ReadyReply(Acknowledged())
+
+        return self.then(self._sync([*parking.removals, PARKING_GFID]), forget)
+
+    def sync_object(self, gfid: Gfid) -> Awaitable[object]:
+        """Sync an object, and the directories whose unsynced entries lead to it."""
+        gfids = [gfid]
+        for each in gfids:
+            gfids += [parent for parent in self.node.brick.unsynced_handles.parents(each) if parent not in gfids]
+        return self._sync(gfids)
+
+    def _sync(self, gfids: Collection[Gfid]) -> Awaitable[object]:
+        node, brick = self.node, self.node.brick
+        handles = [each for each in map(brick.unsynced_handles.of, gfids) if each is not None]
+
+        def sync(*descriptors: int) -> None:
+            for descriptor in descriptors:
+                brick.disk.fsync(descriptor)
+            for each in handles:
+                each.sync(brick.disk, brick.fd)
+            brick.metadata.sync()
+
+        def synced(_: object) -> ReadyReply[None]:
+            self._synced_brick = brick
+            for each in handles:
+                each.synced = True
+                brick.unsynced_handles.synced(each)
+            return ReadyReply(None)
+
+        is_tracked = (brick.owner.ended_cleanly or brick is self._synced_brick) and not any(h.all for h in handles)
+        is_few = self._running + len(gfids) + sum(len(each.named) for each in handles) <= SEPARATE_MAX
+        with ExitStack() as stack:
+            slots = self._open(gfids, stack) if is_tracked and is_few else None
+            if slots is None:
+                return self.then(self._sync_everything(), synced)
+            reply = node.on_thread(slots[0], sync, others=slots[1:]) if slots else ReadyReply(None)
+        if isinstance(reply, ReplyFuture):
+            self._count(len(slots))
+            reply.when_settled(partial(self._count, -len(slots)))
+        return self.then(reply, synced)
+
+    def _count(self, started: int) -> None:
+        self._running += started
+
+    def _open(self, gfids: Collection[Gfid], stack: ExitStack) -> list[OpenFile] | None:
+        """Open those of the objects that still exist. Return None if one cannot be opened, such as a symlink."""
+        brick, slots = self.node.brick, []
+        for gfid in gfids:
+            try:
+                found = self.objects.still_open(gfid) or brick.find(gfid)
+                if not (found.is_dir or found.is_file):
+                    return None
+                flags = READ_DIRECTORY if found.is_dir else READ_FILE
+                slots.append(OpenFile(brick.disk.open(found.name, flags, dir_fd=found.dir_fd), gfid, flags))
+                stack.callback(brick.disk.close, slots[-1].fd)
+            except PermissionError:
+                return None
+            except OSError as error:
+                if error.errno != errno.ESTALE:
+                    raise
+        return slots
+
+    def _sync_everything(self) -> Awaitable[object]:
+        if not self.node.uses_worker:
+            return self.shared_syncfs()
+        brick = self.node.brick
+        brick.disk.syncfs(brick.fd)
+        brick.metadata.sync()
+        return ReadyReply(None)
