@@ -234,7 +234,7 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
 
     def release_locks(self) -> None:
         if self.afr.servers:
-            self.afr.transactions.close_all_soon()
+            self.afr.eager_locks.close_all_soon()
 
 
 # --- one heal request -------------------------------------------------------------------------------------------------

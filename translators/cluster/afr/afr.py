@@ -47,6 +47,7 @@ from volgraph.graph import (
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.fanout import answers_of, wind_fast
 from volgraph.graph.features import Features, HintedLoc
+from volgraph.graph.translator import FopTable
 from volgraph.graph.xdata import CHECKED_CREATE_KEY, DRIFT_KEY, MISSED_KEY, SETTLE_KEY, SUSPECT_KEY
 from volgraph.translators.common.missed_changes import expected_by, expecting
 from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY
@@ -67,6 +68,8 @@ from .read.lookup import hinted_lookup, lookup, lookup_settled, object_at
 from .read.readdir import Ask, Compare, JoinedListing, compare_listed
 from .replicas import QUICK_BYTES_MAX
 from .scan import INDEX_AT, INDICES
+from .strict import StrictMirror
+from .strict.fops import StrictFops
 from .txn.inode_write import WHOLE, Span, change_attributes, change_counters, dated
 
 R = TypeVar("R")
@@ -103,14 +106,19 @@ class Afr(Assembly):
     def features(self, inherited: Features) -> Features:
         return afr_features(self)
 
+    def wrap_fops(self, fops: FopTable) -> FopTable:
+        if not self.strict_writes:
+            return {}
+        self.strict = StrictMirror(self)
+        return StrictFops(self, fops).table()
+
     # --- directory entries -------------------------------------------------------------------------------------
 
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
         if isinstance(loc, HintedLoc):
             return await hinted_lookup(self, call, loc.hint)
         if call.xdata:
-            self.mirrors_above.observe(call, call.xdata)
-            self.is_inner = self.is_inner or call.client in self.mirrors_above
+            self.note_caller(call)
             if SETTLE_KEY in call.xdata:
                 return await lookup_settled(self, call, loc)
         return await lookup(self, call, loc)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar, cast
 
 import attrs
@@ -42,11 +43,14 @@ from .membership.monitor import MembershipMonitor
 from .membership.outdated import ResyncMarkers, watch
 from .membership.reconfigure import accept, older_than, require_removable, take_out
 from .membership.state import State as MemberState
+from .read.inode_read import settle_inode
 from .reconcile.policy import Policy
 from .replica_set import ReadChoice, ReplicaSet
 from .replicas import Clocks, OfflineLog, OutdatedReplicas, Replicas, UncleanReplicas
 from .scan import JoinedIndices
 from .status import AfrStatus, as_text
+from .strict import StrictMirror
+from .strict.holds import DIRTY_KEY
 from .txn.dir_write import EntryWriter
 from .txn.eager_lock import OpenTransactions
 from .txn.inode_write import DataWriter
@@ -72,6 +76,8 @@ class Assembly(ReplicaSet):
     offline_log: OfflineLog = attrs.field(init=False, repr=False)
     stale_markers: StaleMarkers = attrs.field(init=False, repr=False)
     degraded_locks: DegradedLocks = attrs.field(init=False, repr=False)
+    strict: StrictMirror = attrs.field(init=False, repr=False)
+    """Exists only with `strict-writes`."""
 
     async def start(self) -> None:
         """Create the components.
@@ -94,8 +100,9 @@ class Assembly(ReplicaSet):
         self.choice = ReadChoice.from_options(self)
         self.choice.set_client_salt(salt[0])
         self.transactions = OpenTransactions(self)
+        self.eager_locks = self.strict.holds if self.strict_writes else self.transactions
         self.files = OpenFiles(self)
-        self.caller_locks = CallerLocks(self)
+        self.caller_locks = CallerLocks(self, None if self.strict_writes else partial(settle_inode, self))
         self.application_locks = ApplicationLocks(self, self.files, self.caller_locks, self.degraded_locks.update)
         self.content_changes = DataWriter(self, self.transactions, self.files, self.application_locks)
         self.name_changes = EntryWriter(self, self.transactions, self.content_changes.prelock_new_file)
@@ -109,6 +116,8 @@ class Assembly(ReplicaSet):
 
     def _keys(self) -> Keys:
         pending = tuple(map(Field.PENDING.key, self.pending_names or [child.name for child in self.children]))
+        if self.strict_writes:
+            return Keys.of(self.name, pending, DIRTY_KEY)
         dirty = self.dirty_key or (Field.DIRTY.key(self.name) if self.afrs_below else DEFAULT_DIRTY_KEY)
         return Keys.of(self.name, pending, dirty, frozenset((len(self.children) - 1,) if self.arbiter_count else ()))
 
@@ -146,7 +155,7 @@ class Assembly(ReplicaSet):
             self.monitor.link_down(child)
         elif isinstance(event, ChildChanged):
             self.replicas.generation += 1
-            self.transactions.close_all_soon()  # a brick that reconnected below the child has none of their locks
+            self.eager_locks.close_all_soon()  # a brick that reconnected below the child has none of their locks
             self.application_locks.changed(child)
             self.crawler.wake()
             self._notify_parents(better=True)
@@ -158,15 +167,15 @@ class Assembly(ReplicaSet):
         self.monitor.close()
         self.fencing.close()
         self.application_locks.close()
-        self.transactions.disable_eager_locks()
+        self.eager_locks.disable_eager_locks()
         self.monitor.generations.close()
 
     def _contended(self, event: Contention) -> None:
         """Handle lock contention: release an eager lock now if it is idle, or else after the current change."""
-        if event.domain != self.name:
+        if event.domain != self.eager_locks.domain:
             self.rise(event)
         elif not event.name:
-            self.transactions.contended(event.gfid, is_dir=event.name is not None)
+            self.eager_locks.contended(event.gfid, is_dir=event.name is not None)
 
     def update_members(self, better: bool) -> None:
         """Decide which admitted replicas serve, and carry out the effects of all transitions since the last call.
@@ -181,7 +190,7 @@ class Assembly(ReplicaSet):
         self.offline_log.log_returns(active)
         for child in sorted(online ^ members.online):  # it holds none of the locks of the changes in flight
             self.replicas.generation += 1
-            self.transactions.child_state_changed(child)
+            self.eager_locks.child_state_changed(child)
             for change in self.replicas.under_way:
                 change.live.discard(child)
         members.refresh()
@@ -378,4 +387,4 @@ class Assembly(ReplicaSet):
 
     async def rest(self) -> None:
         """Release all eager locks and their dirty flags, and wait until that is done."""
-        await self.transactions.close_all()
+        await self.eager_locks.close_all()

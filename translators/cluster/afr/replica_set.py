@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import attrs
 
-from volgraph.graph import NULL_GFID, Gfid, ReplyFuture, State, Translator, children_first
+from volgraph.graph import NULL_GFID, Call, Gfid, ReplyFuture, State, Translator, children_first
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Checkable, find_all
 from volgraph.graph.features import features_of
@@ -106,6 +106,20 @@ class ReadChoice:
 # --- component interfaces and shared state ----------------------------------------------------------------------------
 
 
+class EagerLocks(Protocol):
+    """The locks that this client keeps between changes: open transactions, or the holds of `strict-writes`."""
+
+    domain: str
+
+    @property
+    def any_open(self) -> bool: ...
+    async def close_all(self) -> None: ...
+    def close_all_soon(self) -> None: ...
+    def child_state_changed(self, child: int) -> None: ...
+    def disable_eager_locks(self) -> None: ...
+    def contended(self, gfid: Gfid, is_dir: bool) -> None: ...
+
+
 class Transactions(Protocol):
     """The interface of the eager-lock manager that reads and heals use."""
 
@@ -168,6 +182,7 @@ class ReplicaSet(AfrSettings):
     choice: ReadChoice = attrs.field(init=False, repr=False)
     listing_cache: ListingCache = attrs.field(init=False, repr=False)
     transactions: Transactions = attrs.field(init=False, repr=False)
+    eager_locks: EagerLocks = attrs.field(init=False, repr=False)
     files: FilesInUse = attrs.field(init=False, repr=False)
     healer: Healer = attrs.field(init=False, repr=False)
     resync_markers: ResyncState = attrs.field(init=False, repr=False)
@@ -267,6 +282,12 @@ class ReplicaSet(AfrSettings):
         while above:
             yield (node := above.pop())
             above += node.parents
+
+    def note_caller(self, call: Call) -> None:
+        """Learn from a lookup whether its caller is a mirror."""
+        if call.xdata:
+            self.mirrors_above.observe(call, call.xdata)
+            self.is_inner = self.is_inner or call.client in self.mirrors_above
 
     def read_child(self, good: Collection[int], gfid: Gfid) -> int:
         """Choose the good copy that supplies a reply, preferably one with the current link count."""

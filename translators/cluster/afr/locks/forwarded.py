@@ -14,6 +14,7 @@ from volgraph.graph import (
     Call,
     EntryLockCommand,
     Fd,
+    Gfid,
     LockCommand,
     LockType,
     Outcome,
@@ -24,7 +25,6 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.xdata import WITHDRAW_KEY
 
 from ..quorum import combined_error
-from ..read.inode_read import settle_inode
 from ..replica_set import ReplicaSet
 from ..replicas import Replicas
 from .held import give, given
@@ -240,8 +240,9 @@ def withdraw(afr: ReplicaSet, waiter: Waiter, call: Call, lock: Lock, domain: st
 class CallerLocks:
     """The locks that an afr's callers take on all replicas, and the callers waiting for them."""
 
-    def __init__(self, afr: ReplicaSet) -> None:
-        self._afr = afr
+    def __init__(self, afr: ReplicaSet, settle: Callable[[Gfid], Awaitable[None]] | None) -> None:
+        """`settle` decides unknown outcomes of an object's changes. It is None if every read does that."""
+        self._afr, self._settle = afr, settle
         self.waiters = Waiters()
 
     async def hold(self, call: Call, lock: Lock, domain: str, wait: bool, waiter: Waiter | None = None) -> Granted:
@@ -321,9 +322,9 @@ class CallerLocks:
                 mirror.replicas.expire_all()
             if isinstance(lock, FcntlLock):
                 mirror.replicas.lock_granted()
-        if wait and not afr.replicas.known_readable(gfid):
+        if wait and self._settle is not None and not afr.replicas.known_readable(gfid):
             with suppress(OSError):  # the lock is valid regardless, and the holder's next read meets the same error
-                await settle_inode(afr, gfid)
+                await self._settle(gfid)
 
     async def give_back(self, call: Call, lock: Lock, domain: str) -> Any:
         """Unlock on all replicas and withdraw blocked requests. Fail only if no replica held the lock.

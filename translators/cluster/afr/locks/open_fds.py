@@ -135,7 +135,7 @@ class OpenFiles:
     async def _open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> tuple[Acknowledged, Missing]:
         afr = self._afr
         good = await good_copies(afr, call, loc.gfid)
-        outcomes = await self._open_on_all(fd, Translator.open, call, loc, flags & ~NOT_FOR_CHILDREN, fd)
+        outcomes = await self.open_on_all(fd, Translator.open, call, loc, flags & ~NOT_FOR_CHILDREN, fd)
         reply = self.opened(outcomes, good)
         if flags & os.O_TRUNC:
             await afr.ftruncate(call, fd, 0)
@@ -151,7 +151,7 @@ class OpenFiles:
             good = await quorum_copies(afr, call, loc.gfid)
         else:
             good = await readable_copies(afr, call, loc.gfid, fresh=True)
-        outcomes = await self._open_on_all(fd, Translator.opendir, call, loc, fd)
+        outcomes = await self.open_on_all(fd, Translator.opendir, call, loc, fd)
         return self.opened(outcomes, good), not_open(afr.replicas, outcomes)
 
     def opened(self, outcomes: Sequence[Outcome[Acknowledged]], good: frozenset[int]) -> Acknowledged:
@@ -195,7 +195,7 @@ class OpenFiles:
         afr.replicas.inodes.pin(self._pinned[fd])
         return reply
 
-    async def _open_on_all(self, fd: Fd, fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> list[Outcome[R]]:
+    async def open_on_all(self, fd: Fd, fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> list[Outcome[R]]:
         """Send a fop that opens `fd` to every online replica. Stragglers count as unreachable."""
         answers = wind(self._afr.replicas.children_up(), fop, *args, **kwargs)
         self._answers[fd] = answers

@@ -157,7 +157,7 @@ class DegradedLocks:
         replicas went offline in the middle of it.
         """
         self.afr.replicas.generation += 1
-        self.afr.transactions.close_all_soon()
+        self.afr.eager_locks.close_all_soon()
 
     def _own_call(self) -> Call:
         """Return the internal call whose lock owner holds all these locks."""

@@ -1,1 +1,34 @@
-"""`strict-writes`: every acknowledged change is on a majority. `docs/design/strict-writes.md` has the protocol."""
+"""`strict-writes`: every acknowledged change is on a majority. `docs/design/strict-writes.md` has the protocol.
+
+Modules, in reading order:
+
+    rules          the stored record and the decisions, as pure functions
+    holds          the lock, dirty flag and terms of one object
+    transaction    changes under several holds; this client's table of holds
+    recovery       making copies equal before they are used; unfinished moves
+    copying        comparing and overwriting one copy
+    reads          lookups, reads and listings
+    names          changes to directory entries
+    sweep          destroying parked objects
+    fops           the fop table
+"""
+
+from __future__ import annotations
+
+from ..replica_set import ReplicaSet
+from .names import Names
+from .reads import Reader
+from .recovery import Recovery
+from .sweep import Sweeper
+from .transaction import Holds
+
+
+class StrictMirror:
+    """The components that take the place of `txn`, `read` and `reconcile`."""
+
+    def __init__(self, afr: ReplicaSet) -> None:
+        self.holds = Holds(afr)
+        self.recovery = Recovery(afr, self.holds)
+        self.sweeper = Sweeper(afr, self.holds, self.recovery)
+        self.reader = Reader(afr, self.holds, self.recovery)
+        self.names = Names(afr, self.holds, self.recovery, self.sweeper)

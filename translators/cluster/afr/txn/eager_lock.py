@@ -147,7 +147,7 @@ class OpenTransactions:
     """The open transactions of one afr, by object."""
 
     def __init__(self, afr: ReplicaSet) -> None:
-        self._afr = afr
+        self._afr, self.domain = afr, afr.name
         self._by_gfid: dict[Gfid, OpenTransaction] = {}
         self._idle: dict[Gfid, float] = {}
         """When each transaction was opened or last renewed by the sweep, oldest first."""

@@ -1,0 +1,278 @@
+"""Comparing the copies of a held object, and overwriting a sink: its data or entries, and its attributes."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import stat as mode_bits
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import aclosing
+from functools import partial
+from itertools import pairwise
+from typing import NamedTuple
+
+from volgraph.graph import ROOT_GFID, Fd, Gfid, Iatt, Loc, NewAttributes, fail
+from volgraph.graph.helpers import read_in_full
+from volgraph.graph.runtime.concurrency import open_window, run_concurrently
+from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph.sparse import next_data
+from volgraph.graph.xdata import STRICT_KEY
+from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, CopyState, Request, parked_name
+from volgraph.translators.storage.changelog import XATTROP, marked
+
+from ..changelog import ZEROS, Update
+from ..heal.compare import ENTRIES_PER_CALL, PATH_MAX, own_xattrs
+from ..journal import journal_from_above
+from ..listing import list_directory
+from ..read.inspection import ABSENT
+from . import rules
+from .holds import DIRTY_KEY, ONE, Hold
+from .rules import Action, Record
+from .transaction import Transaction
+
+log = logging.getLogger("volgraph.afr")
+
+BLOCK_BYTES = 256 << 10
+BLOCKS_IN_FLIGHT = 8
+PLACEHOLDER_XATTRS = {RECORD_KEY: rules.PLACEHOLDER.pack(), DIRTY_KEY: ONE}
+
+
+class Image(NamedTuple):
+    """One copy, apart from the data of a file."""
+
+    iatt: Iatt
+    xattrs: Mapping[str, bytes]
+    entries: Mapping[bytes, Iatt]
+
+    @property
+    def signature(self) -> object:
+        """What equal copies have in common. Times are excluded, because each brick has its own clock."""
+        iatt, names = self.iatt, {name: each.gfid for name, each in self.entries.items()}
+        return iatt.mode, iatt.uid, iatt.gid, iatt.size if iatt.is_file else 0, self.xattrs, names
+
+
+async def find(hold: Hold, replica: int, loc: Loc) -> tuple[Iatt, CopyState] | None:
+    """Look an object up on one replica. Return None if it is absent."""
+    call = hold.call.with_xdata(Request.PLAIN.xdata)
+    try:
+        reply = await hold.ask(replica, lambda node: node.lookup(call, loc), *ABSENT, errno.ENODATA)
+    except OSError:
+        hold.node(replica)
+        return None
+    return reply.iatt, CopyState.unpack((reply.xdata or {}).get(STRICT_KEY))
+
+
+async def park(hold: Hold, replica: int, name: bytes, is_dir: bool) -> None:
+    """Remove an entry from one copy of a directory."""
+    call, loc = hold.call.with_xdata(Request.FORCE.xdata), Loc(parent=hold.gfid, name=name)
+    where = hold.afr.name, name, hold.gfid.text, hold.afr.replicas.name_of(replica)
+    log.info("%s: removing the entry %r of %s on %s: the volume does not have it there", *where)
+    await hold.ask(replica, lambda node: node.rmdir(call, loc) if is_dir else node.unlink(call, loc))
+
+
+async def add_placeholders(hold: Hold) -> None:
+    """Create a directory, parked and partial, on the locked replicas that lack it."""
+    call = hold.call.with_xdata({"gfid-req": hold.gfid, **PLACEHOLDER_XATTRS})
+    name = parked_name(hold.gfid, ROOT_GFID, hold.afr.seams.random.getrandbits(63))
+    loc, lacking = Loc(parent=PARKING_GFID, name=name), hold.live - hold.seen.keys()
+    for replica, made in (await hold.round(lacking, lambda each: hold.node(each).mkdir(call, loc, 0o700, 0))).items():
+        hold.adopt(replica, made.iatt, PLACEHOLDER_XATTRS, CopyState(parked=True, parent=ROOT_GFID))
+        hold.keep_dirty(replica)
+
+
+class Copier:
+    """Makes copies of one object equal to that on `source`. A replica that fails leaves the hold."""
+
+    def __init__(self, transaction: Transaction, hold: Hold, source: int) -> None:
+        self._transaction, self._hold, self.source = transaction, hold, source
+        self._call, self._fd = hold.call, Fd(hold.gfid)
+        self._images: dict[int, Image] = {}
+        self.bytes = 0
+        self.created: list[Gfid] = []
+        """The placeholders that were created for entries."""
+
+    async def image(self, replica: int) -> Image:
+        if replica not in self._images:
+            hold, entries = self._hold, []
+            call = self._call.with_xdata({"list-xattr": 1, **Request.PLAIN.xdata})
+            found = await hold.ask(replica, lambda node: node.lookup(call, hold.loc))
+            if found.iatt.is_dir:
+                entries = await hold.ask(replica, lambda node: list_directory(node, self._call, hold.gfid, True))
+            self._images[replica] = Image(
+                found.iatt, own_xattrs(hold.afr.replicas.keys, found.xdata or {}), dict(entries)
+            )
+        return self._images[replica]
+
+    async def is_equal(self, replica: int) -> bool:
+        good, image = await self.image(self.source), await self.image(replica)
+        if good.signature != image.signature:
+            return False
+        async with aclosing(self._blocks(replica, good.iatt)) as offsets:
+            async for offset in offsets:
+                if await self._block_differs(replica, offset):
+                    return False
+        return True
+
+    async def overwrite(self, sink: int) -> None:
+        good, old = await self.image(self.source), await self.image(sink)
+        if good.iatt.is_dir:
+            await self.set_entries(sink, old.entries, good.entries)
+        elif good.iatt.is_file:
+            await self._hold.ask(sink, lambda node: node.ftruncate(self._call, self._fd, good.iatt.size))
+            limit = BLOCKS_IN_FLIGHT if good.iatt.size > BLOCK_BYTES else 1
+            async with open_window(limit) as window, aclosing(self._blocks(sink, good.iatt)) as offsets:
+                async for offset in offsets:
+                    await window.start(partial(self._copy_block, sink, offset, offset >= old.iatt.size))
+        await self._copy_attributes(sink, good, old)
+
+    # --- data ---------------------------------------------------------------------------------------------------------
+
+    async def _blocks(self, replica: int, good: Iatt) -> AsyncGenerator[int]:
+        """Yield the offset of each block of a file, unless it is a hole in both copies."""
+        hold, offset, size = self._hold, 0, good.size if good.is_file else 0
+        while offset < size:
+            if offset and hold.afr.tasks.closing:
+                raise fail(errno.ENOTCONN, f"{hold.afr.name}: the graph is closing")
+            yield offset
+            await checkpoint()
+            offset += BLOCK_BYTES
+            if good.blocks * 512 < size:
+                files = [(hold.node(each), self._call, self._fd) for each in (self.source, replica)]
+                offset = await next_data(files, offset, size)
+
+    async def _block_differs(self, replica: int, offset: int) -> bool:
+        hold, args = self._hold, (self._call, self._fd, offset, BLOCK_BYTES)
+        sums = await hold.round((self.source, replica), lambda each: hold.node(each).rchecksum(*args))
+        if len(sums) < 2:
+            raise hold.lost()
+        return bool(sums[self.source].strong != sums[replica].strong)
+
+    async def _copy_block(self, sink: int, offset: int, is_hole: bool) -> None:
+        hold, call, fd = self._hold, self._call, self._fd
+        if not is_hole and not await self._block_differs(sink, offset):
+            return
+        data = bytes(await hold.ask(self.source, lambda node: read_in_full(node, call, fd, BLOCK_BYTES, offset)))
+        if not is_hole or data != bytes(len(data)):
+            written = await hold.ask(sink, lambda node: node.writev(call, fd, data, offset))
+            self.bytes += written.count
+            if written.count < len(data):
+                hold.drop(sink, fail(errno.ENOSPC))
+                raise hold.lost()
+
+    # --- attributes ---------------------------------------------------------------------------------------------------
+
+    async def _set(self, replica: int, fop: str, argument: object, *expected: int) -> None:
+        """Change an attribute. A file is addressed by an fd, since it may be open and have no name."""
+        is_file = self._images[self.source].iatt.is_file
+        name, target = ("f" + fop, self._fd) if is_file else (fop, self._hold.loc)
+        await self._hold.ask(replica, lambda node: getattr(node, name)(self._call, target, argument), *expected)
+
+    async def _copy_attributes(self, sink: int, good: Image, old: Image) -> None:
+        """The owner comes first, since changing it clears the set-id bits and file capabilities."""
+        iatt = good.iatt
+        if (iatt.uid, iatt.gid) != (old.iatt.uid, old.iatt.gid):
+            await self._set(sink, "setattr", NewAttributes(uid=iatt.uid, gid=iatt.gid))
+        for key in sorted(old.xattrs.keys() - good.xattrs.keys()):
+            try:
+                await self._set(sink, "removexattr", key, errno.ENODATA)
+            except OSError:
+                self._hold.node(sink)
+        if good.xattrs:
+            await self._set(sink, "setxattr", good.xattrs)
+        await self.align(sink, None if iatt.is_symlink else mode_bits.S_IMODE(iatt.mode))
+
+    async def align(self, replica: int, mode: int | None = None) -> None:
+        """Copy what a comparison ignores: the times, and the journal that belongs to the counters of a mirror above."""
+        hold, good = self._hold, await self.image(self.source)
+        if XATTROP in marked(good.xattrs):
+            entries = await hold.ask(
+                self.source, lambda _: journal_from_above(hold.afr, self._call, self.source, hold.gfid)
+            )
+            for start in range(0, len(entries), ENTRIES_PER_CALL):
+                update = Update({DIRTY_KEY: ZEROS}, entries[start : start + ENTRIES_PER_CALL])
+                await hold.ask(replica, partial(update.store, call=self._call, loc=hold.loc))
+        await self._set(
+            replica, "setattr", NewAttributes(mode, atime_ns=good.iatt.atime_ns, mtime_ns=good.iatt.mtime_ns)
+        )
+
+    # --- entries ------------------------------------------------------------------------------------------------------
+
+    async def set_entries(self, replica: int, old: Mapping[bytes, Iatt], new: Mapping[bytes, Iatt]) -> None:
+        """Replace entries on one replica. Its own copies of the objects are reused, with their terms and ballots."""
+        hold, elsewhere = self._hold, dict[bytes, Gfid]()
+        kept = {name for name in old.keys() & new.keys() if old[name].gfid == new[name].gfid}
+
+        async def add(name: bytes) -> None:
+            try:
+                await self._create(replica, name, new[name])
+            except FileExistsError:
+                if new[name].is_dir:
+                    elsewhere[name] = new[name].gfid
+                else:
+                    await self._link(replica, name, new[name].gfid)
+
+        await run_concurrently(lambda name: park(hold, replica, name, old[name].is_dir), sorted(old.keys() - kept))
+        await run_concurrently(add, sorted(new.keys() - kept))
+        states = [await self._state(replica, gfid) for gfid in elsewhere.values()]
+        self._transaction.require([state.parent for state in states if not state.parked])
+        for name, gfid in sorted(elsewhere.items()):
+            await self._cut_cycle(replica, gfid)
+            await self._take_from_parent(replica, gfid)
+            await self._link(replica, name, gfid)
+        self._images.pop(replica, None)
+
+    async def _create(self, replica: int, name: bytes, like: Iatt) -> None:
+        """Create a placeholder. Raise EEXIST if the replica has the object."""
+        hold, loc = self._hold, Loc(parent=self._hold.gfid, name=name)
+        call = self._call.with_xdata({"gfid-req": like.gfid, **PLACEHOLDER_XATTRS})
+        if like.is_symlink:
+            link = await hold.ask(self.source, lambda node: node.readlink(self._call, Loc(like.gfid), PATH_MAX))
+            await hold.ask(replica, lambda node: node.symlink(call, link.target, loc, 0), errno.EEXIST)
+        elif like.is_dir:
+            await hold.ask(replica, lambda node: node.mkdir(call, loc, 0o700, 0), errno.EEXIST)
+        else:
+            await hold.ask(replica, lambda node: node.mknod(call, loc, like.kind | 0o600, like.rdev, 0), errno.EEXIST)
+        self.created.append(like.gfid)
+
+    async def _link(self, replica: int, name: bytes, gfid: Gfid) -> None:
+        call, loc = self._call.with_xdata(Request.FORCE.xdata), Loc(parent=self._hold.gfid, name=name)
+        await self._hold.ask(replica, lambda node: node.link(call, Loc(gfid), loc))
+
+    async def _state(self, replica: int, directory: Gfid) -> CopyState:
+        found = await find(self._hold, replica, Loc(directory))
+        return CopyState(parked=True) if found is None else found[1]
+
+    async def _take_from_parent(self, replica: int, directory: Gfid) -> None:
+        """Park a directory under its parent's lock, without which a late request could damage a current copy."""
+        state = await self._state(replica, directory)
+        if not state.parked:
+            parent = self._transaction[state.parent]
+            parent.keep_dirty(replica)
+            await park(parent, replica, state.name, is_dir=True)
+
+    async def _cut_cycle(self, replica: int, directory: Gfid) -> None:
+        """If the replica has the held directory below `directory`, remove an entry between them that is stale."""
+        path = [self._hold.gfid]
+        while path[0] != directory:
+            state = await self._state(replica, path[0])
+            if state.parked or path[0] == ROOT_GFID or state.parent in path:
+                return
+            path.insert(0, state.parent)
+        self._transaction.require(path)
+        for above, child in pairwise(path):
+            parent = self._transaction[above]
+            await add_placeholders(parent)
+            parent.require_quorum(parent.live)
+            stamp = Record(term=rules.next_term(parent.copies))
+            for each in parent.live:
+                parent.keep_dirty(each)
+            await parent.run_step(rules.Step(Action.RESERVE, frozenset(parent.live)), stamp)
+            parent.require_quorum(parent.live)
+            for source in sorted(rules.sources(parent.copies)):
+                state = await self._state(source, child)
+                if state.parked or state.parent != above:
+                    await parent.run_step(rules.Step(Action.FLAG, frozenset([replica])), stamp)
+                    await self._take_from_parent(replica, child)
+                    return
+        self._hold.drop(replica, OSError(errno.EIO, "the directories above it must be healed first"))
+        raise self._hold.lost()

@@ -1,0 +1,341 @@
+"""The fops of a mirror with `strict-writes`. They replace those of `Afr`, apart from the lock fops."""
+
+from __future__ import annotations
+
+import errno
+import inspect
+import os
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, TypeVar
+
+import attrs
+
+from volgraph.graph import (
+    FOPS,
+    NULL_GFID,
+    ROOT_LOC,
+    Acknowledged,
+    Buffer,
+    Call,
+    Changed,
+    Data,
+    Entries,
+    Fd,
+    Iatt,
+    Loc,
+    LookedUp,
+    Made,
+    NewAttributes,
+    Removed,
+    Renamed,
+    Translator,
+    Written,
+    XattropKind,
+    Xattrs,
+    fail,
+)
+from volgraph.graph.errors import is_outcome_unknown
+from volgraph.graph.translator import FopTable
+from volgraph.graph.xdata import MISSED_KEY, SUSPECT_KEY
+
+from ..assembly import Assembly
+from ..changelog import hide_own, refuse_hidden, refuse_own
+from ..locks.open_fds import CREATION_FLAGS, NOT_FOR_CHILDREN, Missing, not_open
+from ..quorum import combined_error
+from ..read.inspection import ABSENT
+from ..scan import INDEX_AT, INDICES
+from ..txn.inode_write import dated
+from .holds import Hold
+from .reads import LOOKUPS_MAX
+from .transaction import Transaction
+
+R = TypeVar("R")
+T = TypeVar("T", Loc, Fd)
+
+
+class StrictFops:
+    """`default` has the fops of `Afr`, for the virtual objects that are the same in both modes."""
+
+    def __init__(self, afr: Assembly, default: FopTable) -> None:
+        self._afr, self._default = afr, default
+        strict = afr.strict
+        self._holds, self._recovery, self._sweeper = strict.holds, strict.recovery, strict.sweeper
+        self._reader, self._names = strict.reader, strict.names
+
+    def table(self) -> FopTable:
+        """Return the fops. Those in one group differ only by the name that is sent to the replicas."""
+        groups: Mapping[Callable[..., Awaitable[Any]], str] = {
+            self._read: "stat fstat access readlink seek rchecksum",
+            self._list: "readdir readdirp",
+            self._getxattr: "getxattr fgetxattr",
+            self._setxattr: "setxattr fsetxattr",
+            self._removexattr: "removexattr fremovexattr",
+            self._xattrop: "xattrop fxattrop",
+            self._setattr: "setattr fsetattr",
+            self._change_data: "truncate ftruncate fallocate discard zerofill",
+            self._sync: "fsync fsyncdir",
+            self._remove: "unlink rmdir",
+        }
+        grouped = {fop: _positional(fop, method) for method, fops in groups.items() for fop in fops.split()}
+        return grouped | {fop: getattr(self, fop) for fop in FOPS if hasattr(self, fop)}
+
+    async def _object(self, call: Call, target: T) -> T:
+        """Resolve a location that has only a name, and check that an fd has kept its locks."""
+        if isinstance(target, Fd):
+            await self._afr.files.caught_up(target)
+            return target
+        if target.gfid != NULL_GFID:
+            return Loc(target.gfid)
+        return Loc((await self._reader.lookup(call.with_xdata(None), target)).iatt.gfid)
+
+    async def _with_space(self, attempt: Callable[[], Awaitable[R]]) -> R:
+        """Retry a change that was refused for lack of space, if removed files were still parked."""
+        try:
+            return await attempt()
+        except OSError as error:
+            is_refused = error.errno in (errno.ENOSPC, errno.EDQUOT) and not is_outcome_unknown(error)
+            if not is_refused or not await self._sweeper.catch_up():
+                raise
+        return await attempt()
+
+    # --- reads --------------------------------------------------------------------------------------------------------
+
+    def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]:
+        self._afr.note_caller(call)
+        return self._reader.lookup(call, loc)
+
+    async def _read(self, fop: str, call: Call, target: T, *args: Any) -> Any:
+        there, children = await self._object(call, target), self._afr.children
+        return await self._reader.read(there, lambda each: getattr(children[each], fop)(call, there, *args))
+
+    def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Awaitable[Data]:
+        self._afr.files.opened_for(fd, os.O_RDONLY)
+        if self._afr.may_have_other_clients and not call.attributes:  # they show whether the copy has changed
+            call = attrs.evolve(call, attributes=True)
+        return self._read("readv", call, fd, size, offset, flags)
+
+    async def _list(self, fop: str, call: Call, fd: Fd, size: int, offset: int) -> Entries:
+        if fd.gfid in INDEX_AT:
+            return self._afr.indices.page(fd, size, offset)
+        return await self._reader.list(call, await self._object(call, fd), size, offset, fop == "readdirp")
+
+    async def _getxattr(self, fop: str, call: Call, target: T, name: str | None) -> Any:
+        if fop == "getxattr" and (name == MISSED_KEY or (name in INDICES and call.internal)):
+            return await self._default[fop](call, target, name)
+        refuse_hidden(self._afr.replicas.keys, name)
+        return hide_own(self._afr.replicas.keys, await self._read(fop, call, target, name))
+
+    async def statfs(self, call: Call, loc: Loc) -> Any:
+        await self._sweeper.catch_up()
+        return await self._default["statfs"](call, ROOT_LOC)
+
+    # --- opening and closing ------------------------------------------------------------------------------------------
+
+    async def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Acknowledged:
+        return await self._afr.files.opening(fd, flags, self._open(call, loc, flags, fd))
+
+    async def _open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> tuple[Acknowledged, Missing]:
+        opened = await self._open_on_all(Translator.open, call, loc, flags & ~NOT_FOR_CHILDREN, fd)
+        if flags & os.O_TRUNC:
+            await self._change("ftruncate", call, fd, 0)
+        return opened
+
+    async def opendir(self, call: Call, loc: Loc, fd: Fd) -> Any:
+        if loc.gfid in INDEX_AT:
+            return await self._default["opendir"](call, loc, fd)
+        return await self._afr.files.opening(fd, os.O_DIRECTORY, self._open_on_all(Translator.opendir, call, loc, fd))
+
+    async def _open_on_all(self, fop: Any, call: Call, loc: Loc, *args: Any) -> tuple[Acknowledged, Missing]:
+        """Open an fd wherever possible. The current copies decide whether the caller may."""
+        afr, loc = self._afr, await self._object(call, loc)
+        current = await self._reader.current(loc)
+        outcomes = await afr.files.open_on_all(args[-1], fop, call, loc, *args)
+        missing = not_open(afr.replicas, outcomes)
+        if current <= missing:
+            afr.replicas.expire(loc.gfid)
+            if (current := await self._reader.current(loc)) <= missing:
+                raise combined_error([each for each in outcomes if afr.replicas.index[each.child] in current])
+        return Acknowledged(), missing
+
+    async def flush(self, call: Call, fd: Fd) -> Acknowledged:
+        """Release the caller's locks and this client's hold. Every write was committed before it was acknowledged."""
+        afr = self._afr
+        await afr.files.followed(fd)
+        self._holds.close_soon(fd.gfid)
+        afr.application_locks.flushed(call, fd)
+        outcomes = await afr.fencing.fan_out(Translator.flush, call, fd)
+        await self._holds.close(fd.gfid)
+        afr.files.refuse_lost(fd)
+        if not any(outcome.ok for outcome in outcomes):
+            raise combined_error(outcomes)
+        return Acknowledged()
+
+    # --- changes to one object ----------------------------------------------------------------------------------------
+
+    async def _hold_for(self, transaction: Transaction, target: Loc | Fd) -> Hold:
+        """Settle an object, and open the caller's fd on copies that a recovery has created since."""
+        hold = await self._recovery.settle(transaction, target.gfid, by_name=isinstance(target, Loc))
+        if isinstance(target, Fd) and (slot := target.slots.get(self._afr)) is not None and slot.missing & hold.members:
+            await self._afr.files.follow(target, slot, again=True)
+            self._afr.files.refuse_lost(target)
+        return hold
+
+    async def _apply(
+        self, transaction: Transaction, hold: Hold, fop: str, call: Call, target: Loc | Fd, *args: Any
+    ) -> Any:
+        members = frozenset(hold.members)
+        outcomes = await transaction.change([hold], fop, (call, target, *args))
+        if isinstance(target, Fd) and len(outcomes) < len(members):
+            self._afr.application_locks.failed_on(target, members.difference(outcomes))
+        return outcomes[self._afr.read_child(outcomes, hold.gfid)].reply
+
+    async def _change(self, fop: str, call: Call, target: T, *args: Any) -> Any:
+        there = await self._object(call, target)
+
+        async def operation(transaction: Transaction) -> Any:
+            hold = await self._hold_for(transaction, there)
+            hold.size = None
+            return await self._apply(transaction, hold, fop, call, there, *args)
+
+        return await self._recovery.run({there.gfid: None}, operation)
+
+    async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Written:
+        appends = (flags | self._afr.files.opened_for(fd, os.O_WRONLY).flags) & os.O_APPEND
+        await self._afr.files.caught_up(fd)
+
+        async def operation(transaction: Transaction) -> Written:
+            hold, start = await self._hold_for(transaction, fd), offset
+            if appends:
+                start = await hold.file_size()
+            reply: Written = await self._apply(transaction, hold, "writev", call, fd, data, start, flags & ~os.O_APPEND)
+            if hold.size is not None and reply.count:
+                hold.size = max(hold.size, start + reply.count)
+            return reply
+
+        claims = {fd.gfid: None if appends else range(offset, offset + len(data))}
+        return await self._with_space(partial(self._recovery.run, claims, operation))
+
+    async def _change_data(self, fop: str, call: Call, target: T, *args: int) -> Any:
+        if isinstance(target, Fd):
+            self._afr.files.opened_for(target, os.O_WRONLY)
+        if fop in ("fallocate", "zerofill"):
+            await self._sweeper.catch_up()
+        return await self._change(fop, call, target, *args)
+
+    async def _sync(self, fop: str, call: Call, fd: Fd, datasync: int = 0) -> Any:
+        """A holder that misses a sync must leave the term, or it could be the source after a power loss."""
+        reply = await self._change(fop, call, fd, datasync)
+        await self._holds.close(fd.gfid)
+        return reply
+
+    def _setattr(self, fop: str, call: Call, target: T, new: NewAttributes) -> Awaitable[Changed]:
+        return self._change(fop, call, target, dated(self._afr, new))
+
+    def _setxattr(self, fop: str, call: Call, target: T, values: Mapping[str, bytes], flags: int = 0) -> Awaitable[Any]:
+        if fop == "setxattr" and SUSPECT_KEY in values:
+            return self._default[fop](call, target, values, flags)
+        refuse_own(self._afr.replicas.keys, values, errno.EPERM)
+        return self._change(fop, call, target, values, flags)
+
+    def _removexattr(self, fop: str, call: Call, target: T, name: str) -> Awaitable[Any]:
+        if fop == "removexattr" and name == MISSED_KEY:
+            return self._default[fop](call, target, name)
+        refuse_own(self._afr.replicas.keys, (name,), errno.EPERM)
+        return self._change(fop, call, target, name)
+
+    def _xattrop(
+        self, fop: str, call: Call, target: T, kind: XattropKind, values: Mapping[str, bytes]
+    ) -> Awaitable[Xattrs]:
+        refuse_own(self._afr.replicas.keys, values, errno.EINVAL)
+        return self._change(fop, call, target, kind, values)
+
+    # --- directory entries --------------------------------------------------------------------------------------------
+
+    async def _make(self, fop: str, call: Call, loc: Loc, *args: Any) -> tuple[Made, Missing]:
+        refuse_own(self._afr.replicas.keys, call.xdata or (), errno.EPERM)
+        made, holders = await self._with_space(partial(self._names.make, fop, call, loc, args))
+        return made, frozenset(range(len(self._afr.children))).difference(holders)
+
+    async def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Made:
+        return (await self._make("mknod", call, loc, loc, mode, rdev, umask))[0]
+
+    async def mkdir(self, call: Call, loc: Loc, mode: int, umask: int) -> Made:
+        return (await self._make("mkdir", call, loc, loc, mode, umask))[0]
+
+    async def symlink(self, call: Call, target: bytes, loc: Loc, umask: int) -> Made:
+        return (await self._make("symlink", call, loc, target, loc, umask))[0]
+
+    async def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Made:
+        return await self._afr.files.opening(fd, flags, self._create(call, loc, flags, mode, umask, fd))
+
+    async def _create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> tuple[Made, Missing]:
+        """Create exclusively. An existing file is opened separately, since the directory's hold does not cover it."""
+        exclusive = flags & ~NOT_FOR_CHILDREN | os.O_EXCL
+        for _ in range(LOOKUPS_MAX):
+            try:
+                made, missing = await self._make("create", call, loc, loc, exclusive, mode, umask, fd)
+            except FileExistsError:
+                if flags & os.O_EXCL:
+                    raise
+            else:
+                fd.gfid = made.iatt.gfid
+                self._release(fd, missing)
+                return made, missing
+            self._release(fd, range(len(self._afr.children)))
+            try:
+                return await self._open_existing(call.with_xdata(None), loc, flags & ~CREATION_FLAGS, fd)
+            except OSError as error:
+                if error.errno not in ABSENT:
+                    raise
+                self._release(fd, range(len(self._afr.children)))
+        raise fail(errno.EEXIST, loc.name)
+
+    def _release(self, fd: Fd, replicas: Iterable[int]) -> None:
+        for replica in replicas:
+            self._afr.children[replica].release(fd)
+
+    async def _open_existing(self, call: Call, loc: Loc, flags: int, fd: Fd) -> tuple[Made, Missing]:
+        found = await self._reader.lookup(call, Loc(parent=loc.parent, name=loc.name))
+        if found.iatt.is_dir:
+            raise fail(errno.EISDIR, loc.name)
+        fd.gfid = found.iatt.gfid
+        _, missing = await self._open(call, Loc(fd.gfid), flags, fd)
+        iatt = (await self._read("fstat", call, fd)).iatt if flags & os.O_TRUNC else found.iatt
+        return Made(iatt, found.postparent, found.postparent), missing
+
+    async def link(self, call: Call, old: Loc, new: Loc) -> Made:
+        gfid = (await self._object(call, old)).gfid
+        made = await self._names.link(call, Loc(gfid, old.parent, old.name), new)
+        made.iatt = await self._current_attributes(call, made.iatt)
+        return made
+
+    async def rename(self, call: Call, old: Loc, new: Loc) -> Renamed:
+        renamed = await self._names.rename(call, old, new)
+        renamed.iatt = await self._current_attributes(call, renamed.iatt)
+        return renamed
+
+    async def _current_attributes(self, call: Call, iatt: Iatt) -> Iatt:
+        """Replace attributes that came from a replica of the directory, whose copy of the file may be stale."""
+        if call.attributes and not iatt.is_dir and not self._afr.replicas.all_good(iatt.gfid):
+            with suppress(OSError):  # the change itself has succeeded
+                return (await self._reader.lookup(call.with_xdata(None), Loc(iatt.gfid))).iatt
+        return iatt
+
+    def _remove(self, fop: str, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
+        if loc.parent in INDEX_AT:
+            raise fail(errno.EPERM, f"{self._afr.name}: only its own healer removes entries from its index")
+        return self._names.remove(fop, call, loc, 0 if fop == "rmdir" else xflags)  # no tree is removed without holds
+
+
+def _positional(fop: str, method: Callable[..., Awaitable[R]]) -> Callable[..., Awaitable[R]]:
+    """Return a fop that calls `method` with its own name and its arguments, even if those are given by keyword."""
+
+    def call(*args: Any, **kwargs: Any) -> Awaitable[R]:
+        if kwargs:
+            args = inspect.signature(getattr(Translator, fop)).bind(None, *args, **kwargs).args[1:]
+        return method(fop, *args)
+
+    call.__name__ = fop
+    return call

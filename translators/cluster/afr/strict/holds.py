@@ -1,0 +1,405 @@
+"""Holds: one object, locked and flagged as dirty on the online replicas.
+
+A hold outlasts its transaction as an eager lock. Everything that is stored under a hold is either committed, which
+means on all holders of the newest term, or the hold is abandoned and leaves its dirty flags for the next recovery.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from operator import sub
+from typing import Any, TypeAlias, TypeVar
+
+from volgraph.graph import (
+    Answers,
+    Call,
+    Fd,
+    Flock,
+    Gfid,
+    Iatt,
+    Loc,
+    LockCommand,
+    LockType,
+    LookedUp,
+    Outcome,
+    ReadyReply,
+    ReplyFuture,
+    Translator,
+    XattropKind,
+    Xdata,
+    fail,
+)
+from volgraph.graph._attrs import define
+from volgraph.graph.features import Step, features_of, send_compound
+from volgraph.graph.runtime.futures import all_settled
+from volgraph.graph.xdata import STRICT_KEY
+from volgraph.translators.common.parking import RECORD_KEY, CopyState, Request
+
+from ..changelog import COUNTERS, NONE, Kind, packed, unpacked
+from ..read.inspection import ABSENT
+from ..replica_set import ReplicaSet
+from . import rules
+from .rules import Action, Copies, Copy, Intent, Record
+
+R = TypeVar("R")
+Outcomes: TypeAlias = dict[int, Outcome[Any]]
+Send: TypeAlias = Callable[[int], Awaitable[Any]]
+"""Sends one request to a replica."""
+
+DOMAIN = "volgraph-strict"
+DIRTY_KEY = "trusted.afr.volgraph-strict.dirty"
+ONE = packed(Kind.DATA, 1)
+
+
+class QuorumLost(OSError):
+    """Too few replicas are left in a hold. The transaction is retried, unless it has sent its change."""
+
+
+async def ask_each(afr: ReplicaSet, replicas: Iterable[int], send: Send) -> Outcomes:
+    """Send one round of requests, and wait for all replies."""
+    order, index, answers = sorted(replicas), afr.replicas.index, Answers[Any]()
+    answers.call([afr.children[replica] for replica in order], lambda node: send(index[node]))
+    return dict(zip(order, await answers.all(), strict=True))
+
+
+# --- what a lookup shows ----------------------------------------------------------------------------------------------
+
+
+@define(eq=False)
+class Seen:
+    """One replica's copy of an object."""
+
+    copy: Copy
+    iatt: Iatt
+    state: CopyState
+    xdata: Xdata
+    withdraw: int = 0
+    """The amount that the post-op subtracts from the dirty flag."""
+
+    @classmethod
+    def of(cls, afr: ReplicaSet, replica: int, iatt: Iatt, xdata: Xdata | None, own_count: int = 0) -> Seen:
+        """Decode the reply to a call from `inspecting`. Raise EBADMSG or EPROTO if it is malformed."""
+        xdata = xdata or {}
+        state, record = CopyState.unpack(xdata.get(STRICT_KEY)), Record.unpack(xdata.get(RECORD_KEY))
+        dirty = unpacked(xdata.get(DIRTY_KEY))[Kind.DATA] > own_count
+        copy = Copy(record, dirty, state.unverified, replica in afr.replicas.resyncing)
+        return cls(copy, iatt, state, xdata, own_count)
+
+
+def inspecting(afr: ReplicaSet, call: Call) -> Call:
+    """Return the call for a lookup or listing that also reports the state of each copy."""
+    keys = (RECORD_KEY, DIRTY_KEY, STRICT_KEY, *afr.replicas.keys.pending)
+    return call.with_xdata({**(call.xdata or {}), **dict.fromkeys(keys, 0)})
+
+
+def seen_in(afr: ReplicaSet, outcomes: Outcomes, gfid: Gfid) -> dict[int, Seen]:
+    """Return the copies of an object that lookups have found. One with a malformed record does not count."""
+    found = {}
+    for replica, outcome in outcomes.items():
+        reply: LookedUp | None = outcome.value
+        if reply is not None and reply.iatt.gfid == gfid:
+            try:
+                found[replica] = Seen.of(afr, replica, reply.iatt, reply.xdata)
+            except OSError as error:
+                outcome.value, outcome.error = None, error
+    return found
+
+
+def copies_in(seen: Mapping[int, Seen]) -> Copies:
+    return {replica: each.copy for replica, each in seen.items()}
+
+
+def _chain(node: Translator, steps: Sequence[Step]) -> Awaitable[Sequence[Outcome[Any]]]:
+    """Run fops in order until one fails: in one message if possible, and without a task while they are synchronous."""
+    if features_of(node).compound is not None:
+        return send_compound(node, steps)
+    done: list[Outcome[Any]] = []
+
+    async def finish(reply: Awaitable[Any]) -> Sequence[Outcome[Any]]:
+        try:
+            done.append(Outcome(node, await reply))
+        except OSError as error:
+            return [*done, Outcome(node, error=error)]
+        return [*done, *await _chain(node, steps[len(done) :])] if steps[len(done) :] else done
+
+    for fop, args in steps:
+        try:
+            reply = getattr(node, fop)(*args)
+        except OSError as error:
+            return ReadyReply([*done, Outcome(node, error=error)])
+        if type(reply) is not ReadyReply:
+            return finish(reply)
+        done.append(Outcome(node, reply.value))
+    return ReadyReply(done)
+
+
+# --- the hold on one object -------------------------------------------------------------------------------------------
+
+
+class Hold:
+    """The lock and dirty flag of one object. `members <= seen.keys() <= live` always holds."""
+
+    def __init__(self, afr: ReplicaSet, gfid: Gfid) -> None:
+        self.afr, self.gfid, self.loc = afr, gfid, Loc(gfid)
+        self.call = afr.replicas.own_call()
+        self.replicas = len(afr.children)
+        self.live = set(afr.replicas.up)
+        """The replicas that have kept the lock and failed no request. No other is sent anything but the unlock."""
+        self.seen: dict[int, Seen] = {}
+        """The copies on those replicas. Their records are kept up to date; their attributes are not."""
+        self.members: set[int] = set()
+        """The replicas with a current copy, which get the next change."""
+        self.errors: dict[int, OSError] = {}
+        """Why replicas have left."""
+        self.size: int | None = None
+        """The size of the file, if known."""
+        self.expired = False
+        """Whether the next transaction must take a new hold."""
+        self.in_flight: set[ReplyFuture[None]] = set()
+        """The changes and the new term that are running. No term begins beside them."""
+        self._locked: set[int] = set()
+
+    @property
+    def copies(self) -> Copies:
+        return copies_in(self.seen)
+
+    @property
+    def settled(self) -> bool:
+        return rules.is_majority(len(self.members), self.replicas)
+
+    @property
+    def reusable(self) -> bool:
+        return self.settled and not self.expired
+
+    @property
+    def is_dir(self) -> bool:
+        return any(seen.iatt.is_dir for seen in self.seen.values())
+
+    @property
+    def record(self) -> Record:
+        """The record of the members."""
+        if not self.settled:
+            raise self.lost()
+        return self.seen[min(self.members)].copy.record
+
+    def lost(self) -> QuorumLost:
+        """Return the error for a hold without a quorum. A full or failing disk is reported as such."""
+        for replica, error in sorted(self.errors.items()):
+            if error.errno not in (errno.ENOTCONN, *ABSENT):
+                return QuorumLost(error.errno, error.strerror, self.afr.replicas.name_of(replica))
+        error = fail(errno.ENOTCONN, f"{self.afr.name}: quorum is not met")
+        return QuorumLost(error.errno, error.strerror, error.filename)
+
+    def drop(self, replica: int, error: OSError | None = None) -> None:
+        """Stop using a replica. Its dirty flag stays."""
+        if replica in self.live:
+            self.live.remove(replica)
+            self.members.discard(replica)
+            self.seen.pop(replica, None)
+            self.afr.replicas.ask_again(self.gfid)
+            if error is not None:
+                self.errors[replica] = error
+                self.afr.healer.wake_later()
+
+    def abandon(self) -> None:
+        """Give up the hold without a post-op."""
+        for replica in sorted(self.live):
+            self.drop(replica)
+
+    def keep_dirty(self, replica: int) -> None:
+        """Leave a copy dirty until a recovery stamps it."""
+        if (seen := self.seen.get(replica)) is not None:
+            seen.copy, seen.withdraw = seen.copy._replace(dirty=True), 0
+            self.members.discard(replica)
+            self.afr.replicas.ask_again(self.gfid)
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    def node(self, replica: int) -> Translator:
+        """Return a replica for one request. Raise `QuorumLost` if it may have lost the lock."""
+        if replica not in self.live:
+            raise self.lost()
+        return self.afr.children[replica]
+
+    async def ask(self, replica: int, request: Callable[[Translator], Awaitable[R]], *expected: int) -> R:
+        """Send a request to one replica, which leaves if it fails with an errno other than the `expected` ones."""
+        try:
+            reply = await request(self.node(replica))
+        except OSError as error:
+            if error.errno in expected and replica in self.live:
+                raise
+            self.drop(replica, error)
+            raise self.lost() from error
+        self.node(replica)
+        return reply
+
+    async def round(self, replicas: Iterable[int], send: Send) -> dict[int, Any]:
+        """Send a request to several replicas, and return the replies. Those that fail leave."""
+        outcomes = await ask_each(self.afr, self.live.intersection(replicas), send)
+        for replica, outcome in outcomes.items():
+            if outcome.error is not None:
+                self.drop(replica, outcome.error)
+        return {replica: outcome.value for replica, outcome in outcomes.items() if replica in self.live}
+
+    async def store(self, records: Mapping[int, Record], request: Request) -> None:
+        call = self.call.with_xdata(request.xdata)
+
+        def send(replica: int) -> Awaitable[Any]:
+            values = {RECORD_KEY: records[replica].pack()}
+            return self.node(replica).xattrop(call, self.loc, XattropKind.GET_AND_SET, values)
+
+        for replica in await self.round(records, send):
+            self.seen[replica].copy = self.seen[replica].copy._replace(record=records[replica])
+
+    async def file_size(self) -> int:
+        if self.size is None:
+            if not self.settled:
+                raise self.lost()
+            self.size = (await self.ask(min(self.members), lambda node: node.fstat(self.call, Fd(self.gfid)))).iatt.size
+        return self.size
+
+    def adopt(self, replica: int, iatt: Iatt, xattrs: Mapping[str, bytes], state: CopyState) -> None:
+        """Add a copy that was created under this hold. Its `xattrs` include the dirty flag, in place of a pre-op."""
+        if replica in self.live:
+            self.seen[replica] = Seen.of(self.afr, replica, iatt, {**xattrs, STRICT_KEY: state.pack()}, own_count=1)
+
+    # --- lock and pre-op; post-op and unlock --------------------------------------------------------------------------
+
+    async def acquire(self) -> None:
+        """Lock all online replicas. After a conflict they are awaited in the order that all clients use."""
+        if busy := await self._lock(self.live, LockCommand.SET):
+            later = sorted(replica for replica in self.live if replica >= min(busy))
+            await self._unlock(self._locked.intersection(later))
+            for replica in later:
+                await self._lock(self.live & {replica}, LockCommand.WAIT)
+        self.members = set(rules.current(self.copies))
+        if self.settled:
+            self.size = self.seen[min(self.members)].iatt.size
+
+    async def _lock(self, replicas: Collection[int], command: LockCommand) -> list[int]:
+        """Lock, set the dirty flag and read the record. Return the replicas on which another client has the lock."""
+        afr, call, busy = self.afr, self.call.with_xdata(Request.PLAIN.xdata), []
+        steps: list[Step] = [
+            ("inodelk", (call, DOMAIN, self.loc, command, Flock(owner=call.lk_owner))),
+            ("xattrop", (call, self.loc, XattropKind.ADD_ARRAY, {DIRTY_KEY: ONE})),
+            ("lookup", (inspecting(afr, call), self.loc)),
+        ]
+        self._locked.update(replicas)
+        for replica, results in (await self.round(replicas, lambda each: _chain(self.node(each), steps))).items():
+            if results[0].errno == errno.EAGAIN:
+                self._locked.remove(replica)
+                busy.append(replica)
+            elif not (results[0].ok and results[-1].errno in ABSENT):
+                try:
+                    self.seen[replica] = Seen.of(afr, replica, results[-1].reply.iatt, results[-1].reply.xdata, 1)
+                except OSError as error:
+                    self.drop(replica, error)
+        return busy
+
+    async def release(self) -> None:
+        self.expired = True
+        await self._unlock(set(self._locked))
+
+    async def _unlock(self, replicas: Collection[int]) -> None:
+        afr, call = self.afr, self.call.with_xdata(Request.PLAIN.xdata)
+        unlock: Step = "inodelk", (call, DOMAIN, self.loc, LockCommand.SET, Flock(LockType.UNLOCK, owner=call.lk_owner))
+        steps = {replica: [*self._post_op(call, replica), unlock] for replica in replicas}
+        for replica in replicas:
+            self._locked.remove(replica)
+            self.members.discard(replica)
+            self.seen.pop(replica, None)
+        outcomes = await ask_each(afr, replicas, lambda each: _chain(afr.children[each], steps[each]))
+        if skipped := [each for each in replicas if len(outcomes[each].value or ()) < len(steps[each])]:
+            await ask_each(afr, skipped, lambda each: _chain(afr.children[each], [unlock]))
+
+    def _post_op(self, call: Call, replica: int) -> list[Step]:
+        """Clear the dirty flag. The pending counters name the replicas outside the term, for the heal index only."""
+        seen = self.seen.get(replica)
+        if seen is None or not seen.withdraw or seen.copy.record.intent:
+            return []
+        values = {DIRTY_KEY: packed(Kind.DATA, -seen.withdraw)}
+        if replica in self.members and not rules.lacks_holder(seen.copy.record, len(self.members), self.replicas):
+            for other, key in enumerate(self.afr.replicas.keys.pending):
+                wanted, stored = NONE if other in self.members else (1, 0, 0), unpacked(seen.xdata.get(key))
+                if wanted != stored:
+                    values[key] = COUNTERS.pack(*(amount % 2**32 for amount in map(sub, wanted, stored)))
+        return [("xattrop", (call, self.loc, XattropKind.ADD_ARRAY, values))]
+
+    # --- terms --------------------------------------------------------------------------------------------------------
+
+    async def run_step(self, step: rules.Step, stamp: Record) -> None:
+        """Store the record of one step of `rules.plan_term`."""
+        records = {each: self.seen[each].copy.record for each in step.replicas & self.live}
+        after = {each: rules.record_after(step.action, record, stamp) for each, record in records.items()}
+        await self.store(after, rules.syncs(step.action))
+
+    async def begin_term(
+        self,
+        participants: Collection[int],
+        intent: Intent | None = None,
+        sinks: Collection[int] = (),
+        before_step: Callable[[rules.Step], Awaitable[None]] | None = None,
+        above: int = 0,
+    ) -> None:
+        """Make the `participants` the members of a new term. `before_step` does the copying of a recovery.
+
+        If some of them fail meanwhile, the rest begin another term.
+        """
+        copies = {replica: copy for replica, copy in self.copies.items() if replica in participants}
+        with changing([self]):
+            self.require_quorum(copies)
+            term = max(rules.next_term(self.copies), above + 1)
+            stamp = Record(term, term, len(copies), intent=intent)
+            for step in rules.plan_term(copies, copies.keys() & sinks):
+                if before_step is not None:
+                    await before_step(step)
+                if step.action is not Action.OVERWRITE:
+                    await self.run_step(step, stamp)
+                self.require_quorum(copies)
+            self.members = self.live.intersection(copies)
+            for replica in self.members:
+                seen = self.seen[replica]
+                seen.copy, seen.withdraw = Copy(stamp), unpacked(seen.xdata.get(DIRTY_KEY))[Kind.DATA]
+            self.afr.replicas.ask_again(self.gfid)
+        await self.commit()
+
+    def require_quorum(self, replicas: Collection[int]) -> None:
+        if not rules.has_quorum({each: copy for each, copy in self.copies.items() if each in replicas}, self.replicas):
+            raise self.lost()
+
+    async def commit(self) -> None:
+        """Ensure that the members are all holders of the term, by beginning a new one if necessary."""
+        while rules.lacks_holder(self.record, len(self.members), self.replicas):
+            if self.in_flight:
+                await all_settled([*self.in_flight])
+            else:
+                await self.begin_term(self.members, self.record.intent)
+
+
+@contextmanager
+def abandoning(holds: Sequence[Hold]) -> Iterator[None]:
+    """Abandon the holds if the block fails, since their copies may differ then."""
+    try:
+        yield
+    except BaseException:
+        for hold in holds:
+            hold.abandon()
+            hold.afr.healer.wake_later()
+        raise
+
+
+@contextmanager
+def changing(holds: Sequence[Hold]) -> Iterator[None]:
+    """Like `abandoning`, and no other term begins during the block."""
+    done = ReplyFuture[None]()
+    for hold in holds:
+        hold.in_flight.add(done)
+    try:
+        with abandoning(holds):
+            yield
+    finally:
+        for hold in holds:
+            hold.in_flight.remove(done)
+        done.resolve(None)

@@ -1,0 +1,239 @@
+"""Changes to directory entries. Each goes to one majority that is current in all directories involved."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import Any
+
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, Made, Removed, Renamed, Xdata, fail
+from volgraph.graph.xdata import STRICT_KEY
+from volgraph.translators.common.parking import RECORD_KEY, CopyState, Request
+from volgraph.translators.storage.base import check_name, requested_gfid
+
+from ..replica_set import ReplicaSet
+from .copying import find
+from .holds import DIRTY_KEY, ONE, Hold, Outcomes, QuorumLost, abandoning
+from .recovery import Recovery, is_named, store_intent
+from .rules import Intent, Record
+from .sweep import Sweeper
+from .transaction import Claim, Holds, Transaction
+
+LINK_COUNT_KEY = "get-link-count"
+
+
+class Names:
+    def __init__(self, afr: ReplicaSet, holds: Holds, recovery: Recovery, sweeper: Sweeper) -> None:
+        self._afr, self._holds, self._recovery, self._sweeper = afr, holds, recovery, sweeper
+
+    def _reply(self, outcomes: Outcomes, gfid: Gfid) -> Any:
+        """Return the reply of the replica from which an object is usually read, or raise the common refusal."""
+        return outcomes[self._afr.choice.of(outcomes, gfid)].reply
+
+    async def _at(self, directory: Hold, name: bytes) -> Iatt | None:
+        """Return the object at a name of a settled directory."""
+        check_name(directory.gfid, name)
+        if not directory.settled:
+            raise directory.lost()
+        if not directory.is_dir:
+            raise fail(errno.ENOTDIR, name)
+        replica = self._afr.choice.of(directory.members, directory.gfid)
+        found = await find(directory, replica, Loc(parent=directory.gfid, name=name))
+        return None if found is None else found[0]
+
+    # --- creating -----------------------------------------------------------------------------------------------------
+
+    async def make(self, fop: str, call: Call, loc: Loc, args: Sequence[Any]) -> tuple[Made, Collection[int]]:
+        """Create an object. Return the reply and the replicas that have the object.
+
+        An application's file has a fresh gfid. A directory, or what a translator above creates in a heal or a
+        migration, may have that of a removed object, whose copies must not be taken for the new one's.
+        """
+        gfid, may_be_reused = requested_gfid(call), fop == "mkdir" or call.internal
+        claims: dict[Gfid, Claim] = {loc.parent: frozenset([loc.name])} | ({gfid: None} if may_be_reused else {})
+
+        async def operation(transaction: Transaction) -> Outcomes | None:
+            parent = await self._recovery.settle(transaction, loc.parent)
+            if not may_be_reused:
+                xattrs = self._first_xattrs(await transaction.commit([parent]), term=0)
+                return await transaction.change([parent], fop, (_with(call, xattrs), *args))
+            if not (new := transaction[gfid]).seen.keys() & parent.members:
+                return await self._make_locked(transaction, parent, new, fop, call, args)
+            if await self._at(parent, loc.name) or (new.settled and is_named(new.seen, new.replicas)):
+                raise fail(errno.EEXIST, loc.name)
+            return None
+
+        outcomes = await self._recovery.run(claims, operation)
+        for directories in ((), None):
+            if outcomes is None:
+                await self._recovery.heal_directories(directories)
+                await self._sweeper.sweep()
+                self._holds.expire(gfid)
+                outcomes = await self._recovery.run(claims, operation)
+        if outcomes is None:
+            raise fail(errno.EEXIST, gfid)
+        made: Made = self._reply(outcomes, gfid)
+        self._recovery.hints[gfid].entry = Loc(parent=loc.parent, name=loc.name)
+        return made, outcomes.keys()
+
+    def _first_xattrs(self, holders: Collection[int], term: int) -> dict[str, bytes]:
+        """Return the xattrs of a new object. It needs none if all replicas get it."""
+        pending = {key: ONE for replica, key in enumerate(self._afr.replicas.keys.pending) if replica not in holders}
+        return {RECORD_KEY: Record(term, term, len(holders)).pack(), **pending} if pending else {}
+
+    async def _make_locked(
+        self, transaction: Transaction, parent: Hold, new: Hold, fop: str, call: Call, args: Sequence[Any]
+    ) -> Outcomes:
+        """Create an object that is dirty until its name is committed, in a term above that of any earlier copy."""
+        term = 0
+        parent.members &= new.live
+        if len(holders := await transaction.commit([parent])) < new.replicas:
+            transaction.require([ROOT_GFID])
+            root = await self._recovery.settle(transaction, ROOT_GFID)
+            await root.begin_term(root.members, above=max((c.record.ballot for c in new.copies.values()), default=0))
+            term = root.record.term
+            parent.members &= new.live
+            holders = await transaction.commit([parent])
+        xattrs = {**self._first_xattrs(holders, term), DIRTY_KEY: ONE}
+        outcomes = await transaction.change([parent], fop, (_with(call, xattrs), *args))
+        if created := {replica: outcome.value for replica, outcome in outcomes.items() if outcome.value is not None}:
+            for replica, made in created.items():
+                new.adopt(replica, made.iatt, xattrs, CopyState())
+            new.members, new.size = new.live.intersection(created), None
+            self._afr.replicas.ask_again(new.gfid)
+        return outcomes
+
+    async def link(self, call: Call, old: Loc, new: Loc) -> Made:
+        """Hold a directory that names the file, so that the link cannot revive a removed one.
+
+        If none is known, all directories are healed first. The bricks then refuse a removed file, since it is parked.
+        """
+        entry = old if old.name else self._recovery.hints[old.gfid].entry
+
+        async def operation(transaction: Transaction) -> Outcomes | None:
+            gfids = [new.parent] if entry is None else [new.parent, entry.parent]
+            parent, *naming = await self._recovery.settle_together(transaction, gfids)
+            if entry is not None and (
+                (found := await self._at(naming[0], entry.name)) is None or found.gfid != old.gfid
+            ):
+                return None
+            return await transaction.change([parent], "link", (_strict(call), Loc(old.gfid), new), naming)
+
+        outcomes = None
+        if entry is not None:
+            try:
+                outcomes = await self._recovery.run({new.parent: None, entry.parent: None}, operation)
+            except OSError as error:
+                if error.errno != errno.ESTALE:
+                    raise
+        if outcomes is None:
+            entry = None
+            await self._recovery.heal_directories()
+            outcomes = await self._recovery.run({new.parent: None}, operation)
+        assert outcomes is not None
+        made: Made = self._reply(outcomes, old.gfid)
+        self._afr.replicas.ask_again(old.gfid)
+        return made
+
+    # --- removing and renaming ----------------------------------------------------------------------------------------
+
+    async def remove(self, fop: str, call: Call, loc: Loc, xflags: int) -> Removed:
+        async def operation(transaction: Transaction) -> Removed:
+            parent = await self._recovery.settle(transaction, loc.parent)
+            victim = await self._at(parent, loc.name) if fop == "rmdir" else None
+            emptied = await self._settle_with_victim(transaction, [loc.parent], victim)
+            outcomes = await self._change(transaction, [parent], emptied, fop, (_strict(call), loc, xflags))
+            reply: Removed = self._removal_reply(outcomes, loc.parent)
+            return reply
+
+        claims: dict[Gfid, Claim] = {loc.parent: frozenset([loc.name])}
+        if fop == "rmdir" and loc.gfid != NULL_GFID:
+            claims[loc.gfid] = None
+        return await self._recovery.run(claims, operation)
+
+    async def rename(self, call: Call, old: Loc, new: Loc) -> Renamed:
+        parents, args = sorted({old.parent, new.parent}), (_strict(call), old, new)
+
+        async def operation(transaction: Transaction) -> Renamed:
+            changed = await self._recovery.settle_together(transaction, parents)
+            moved = await self._at(transaction[old.parent], old.name)
+            is_move = len(parents) > 1
+            victim = await self._at(transaction[new.parent], new.name) if moved and (is_move or moved.is_dir) else None
+            if moved is None or (victim is not None and victim.gfid == moved.gfid):
+                is_move, victim = False, None  # the bricks change nothing
+            ancestors = await self._ancestors(transaction, new.parent) if moved and is_move and moved.is_dir else []
+            emptied = await self._settle_with_victim(transaction, [*parents, *ancestors], victim)
+            unchanged = [transaction[gfid] for gfid in ancestors]
+            if moved is None or not is_move:
+                outcomes = await self._change(transaction, changed, emptied, "rename", args)
+            else:
+                intent = Intent(moved.gfid, old.parent, new.parent, old.name, new.name)
+                await transaction.commit(changed, [*emptied, *unchanged])
+                with abandoning(changed):
+                    await store_intent(transaction, changed, intent)
+                    outcomes = await self._change(transaction, changed, emptied, "rename", args, unchanged)
+                with suppress(QuorumLost), abandoning(changed):  # it is committed, so a recovery would complete it
+                    await store_intent(transaction, changed, intent)  # both are durable before either loses the intent
+                    await store_intent(transaction, changed, None)
+            reply: Renamed = self._removal_reply(outcomes, old.parent if moved is None else moved.gfid)
+            self._recovery.hints[reply.iatt.gfid].entry = Loc(parent=new.parent, name=new.name)
+            return reply
+
+        claim = frozenset([old.name, new.name]) if len(parents) == 1 else None
+        return await self._recovery.run(dict.fromkeys(parents, claim), operation)
+
+    async def _ancestors(self, transaction: Transaction, directory: Gfid) -> list[Gfid]:
+        """Settle the ancestors of a directory, so that each brick can tell whether a move would form a cycle."""
+        path = [directory]
+        while path[-1] != ROOT_GFID:
+            if (parent := await self._recovery.parent_of(transaction, path[-1])) in path:
+                raise fail(errno.ESTALE, directory)
+            path.append(parent)
+        return path[1:]
+
+    async def _settle_with_victim(self, transaction: Transaction, gfids: list[Gfid], victim: Iatt | None) -> list[Hold]:
+        """Settle directories together with one that is about to be removed. Return the hold on that one, if any."""
+        emptied = [victim.gfid] if victim is not None and victim.is_dir else []
+        return (await self._recovery.settle_together(transaction, gfids + emptied))[len(gfids) :]
+
+    async def _change(
+        self,
+        transaction: Transaction,
+        changed: Sequence[Hold],
+        emptied: Sequence[Hold],
+        fop: str,
+        args: Sequence[Any],
+        unchanged: Sequence[Hold] = (),
+    ) -> Outcomes:
+        """Apply a change that may remove a directory. That one stays dirty, so its next user must find a path."""
+        with abandoning(emptied):
+            outcomes = await transaction.change(changed, fop, args, [*emptied, *unchanged])
+        if emptied and all(outcome.ok for outcome in outcomes.values()):
+            emptied[0].abandon()
+        return outcomes
+
+    def _removal_reply(self, outcomes: Outcomes, gfid: Gfid) -> Any:
+        """Return the reply to a change that may have parked an object, and schedule the sweep.
+
+        A replica may have missed a link in another directory. The highest link count is reported, since a translator
+        above deletes its own data with the last link.
+        """
+        reply = self._reply(outcomes, gfid)
+        xdata = dict(reply.xdata or {})
+        if isinstance(victim := xdata.pop(STRICT_KEY, None), bytes):
+            self._holds.expire(Gfid(victim))
+            self._afr.replicas.ask_again(Gfid(victim))
+            self._sweeper.schedule()
+        if LINK_COUNT_KEY in xdata:
+            xdata[LINK_COUNT_KEY] = max((each.reply.xdata or {}).get(LINK_COUNT_KEY, 0) for each in outcomes.values())
+        reply.xdata = xdata or None
+        return reply
+
+
+def _with(call: Call, xdata: Xdata) -> Call:
+    return call.with_xdata({**(call.xdata or {}), **xdata}) if xdata else call
+
+
+def _strict(call: Call) -> Call:
+    return _with(call, Request.PLAIN.xdata)

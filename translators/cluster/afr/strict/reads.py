@@ -1,0 +1,320 @@
+"""Lookups, reads and listings. They take no lock if a clean copy of the newest term can answer.
+
+With `strict-reads`, a quorum confirms every read afterwards. Without it, a copy that was current is trusted until it
+changes, and so is an answer that all replicas share.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import TypeVar
+
+import attrs
+
+from volgraph.graph import (
+    ROOT_GFID,
+    ROOT_LOC,
+    Call,
+    Entries,
+    Entry,
+    Fd,
+    Gfid,
+    Iatt,
+    Loc,
+    LookedUp,
+    Outcome,
+    Xdata,
+    fail,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import DAMAGED
+from volgraph.graph.features import HintedLoc, lookup_components, lookup_path
+from volgraph.graph.helpers import entries_of
+
+from ..changelog import without_own
+from ..read.fast_path import alike
+from ..read.inspection import ABSENT, nothing_is_pending
+from ..replica_set import ReplicaSet
+from ..replicas import version_of
+from . import rules
+from .holds import Outcomes, Seen, ask_each, copies_in, inspecting, seen_in
+from .recovery import Recovery, is_named
+from .transaction import Claim, Holds, Transaction
+
+R = TypeVar("R")
+
+FAILURES = frozenset((errno.ENOTCONN, errno.EIO, errno.ESTALE, errno.EBADFD, *DAMAGED))
+"""The errors that concern one replica. Any other is the answer to the read."""
+LOOKUPS_MAX = 16
+"""How often a name is looked up while other clients keep replacing its object."""
+ENTRY_BYTES = 64
+
+
+@define(eq=False)
+class Listing:
+    """One pass over an open directory. Offsets are those of one replica."""
+
+    replica: int | None = None
+    names: dict[int, bytes] = field(factory=dict)
+    """The names that were returned, by offset."""
+    rest: list[Entry] | None = None
+    """After a change of replica: those entries, followed by the others with new offsets."""
+    positions: dict[int, int] = field(factory=dict)
+    """The position in `rest` that follows each offset."""
+
+
+class Reader:
+    def __init__(self, afr: ReplicaSet, holds: Holds, recovery: Recovery) -> None:
+        self._afr, self._holds, self._recovery = afr, holds, recovery
+        self._replicas = len(afr.children)
+
+    # --- any read of one object ---------------------------------------------------------------------------------------
+
+    async def read(
+        self, target: Loc | Fd, ask: Callable[[int], Awaitable[R]], claim: Claim = None, prefer: int | None = None
+    ) -> R:
+        """Return the answer of a replica with a current copy."""
+        afr, gfid = self._afr, target.gfid
+        if (hold := self._holds.held(gfid)) is not None:
+            if not afr.strict_reads and (isinstance(target, Fd) or is_named(hold.seen, self._replicas)):
+                replica, outcome = await self._ask_one(gfid, hold.members, prefer, ask)
+                if outcome.errno not in FAILURES and replica in hold.members:
+                    return outcome.reply
+        elif readable := afr.replicas.known_readable(gfid) or await self._inspect(target):
+            term = self._recovery.hints[gfid].term
+            replica, outcome = await self._ask_one(gfid, readable, prefer, ask)
+            if outcome.errno not in FAILURES and (
+                self._is_unchanged(gfid, replica, outcome.value) or await self._confirm(target, replica, term)
+            ):
+                return outcome.reply
+        return await self._read_locked(target, ask, claim, prefer)
+
+    async def _ask_one(
+        self, gfid: Gfid, replicas: Collection[int], prefer: int | None, ask: Callable[[int], Awaitable[R]]
+    ) -> tuple[int, Outcome[R]]:
+        replica = prefer if prefer is not None and prefer in replicas else self._afr.read_child(replicas, gfid)
+        try:
+            return replica, Outcome(self._afr.children[replica], await ask(replica))
+        except OSError as error:
+            return replica, Outcome(self._afr.children[replica], error=error)
+
+    def _is_unchanged(self, gfid: Gfid, replica: int, reply: object) -> bool:
+        """Return whether an ordinary read may skip the confirmation, because no recovery has touched its copy."""
+        afr, iatt = self._afr, getattr(reply, "iatt", None)
+        state = afr.replicas.cached(gfid)
+        if afr.strict_reads or state is None or replica not in state.readable:
+            return False
+        return not afr.may_have_other_clients or (iatt is not None and version_of(replica, iatt) in state.versions)
+
+    async def _inspect(self, target: Loc | Fd) -> frozenset[int]:
+        since = self._now()
+        return self._learn(target, await self._holds.inspect(target.gfid), since)
+
+    async def _confirm(self, target: Loc | Fd, replica: int, term: int) -> bool:
+        since, seen = self._now(), await self._holds.inspect(target.gfid)
+        if replica not in self._learn(target, seen, since):
+            return False
+        return rules.confirms_read(replica, term, copies_in(seen), self._replicas, seen[replica].iatt.is_dir)
+
+    def _now(self) -> tuple[int, int]:
+        return self._afr.replicas.generation, self._afr.replicas.moment
+
+    def _learn(self, target: Loc | Fd, seen: Mapping[int, Seen], since: tuple[int, int]) -> frozenset[int]:
+        """Return the readable copies among those that were asked for at `since`, and cache them."""
+        gfid, named = target.gfid, is_named(seen, self._replicas)
+        readable = rules.readable(copies_in(seen), self._replicas, any(each.iatt.is_dir for each in seen.values()))
+        if not readable or not (named or isinstance(target, Fd)):
+            self._afr.replicas.expire(gfid)
+            return frozenset()
+        self._recovery.hints[gfid].term = seen[min(readable)].copy.record.term
+        state = self._afr.replicas.inodes[gfid]
+        if named and state.changed_at <= since[1]:
+            versions = [version_of(replica, seen[replica].iatt) for replica in readable]
+            state.cache_all_good(*since, readable, versions[0])
+            state.versions = versions
+        state.stale_links = self._stale_links(seen)
+        return readable
+
+    def _stale_links(self, seen: Mapping[int, Seen]) -> frozenset[int]:
+        """Return the replicas whose link count is probably outdated. In doubt, the highest count is believed."""
+        counts = [each.iatt.nlink for each in seen.values()]
+        links = max(counts, key=lambda count: (rules.is_majority(counts.count(count), self._replicas), count))
+        return frozenset(replica for replica, each in seen.items() if each.iatt.nlink != links)
+
+    async def _read_locked(
+        self, target: Loc | Fd, ask: Callable[[int], Awaitable[R]], claim: Claim = None, prefer: int | None = None
+    ) -> R:
+        async def operation(transaction: Transaction) -> R:
+            hold = await self._recovery.settle(transaction, target.gfid, by_name=isinstance(target, Loc))
+            failed: dict[int, Outcome[R]] = {}
+            while untried := hold.members - failed.keys():
+                replica, outcome = await self._ask_one(hold.gfid, untried, prefer, ask)
+                if outcome.errno in FAILURES:
+                    failed[replica] = outcome
+                    continue
+                if self._afr.strict_reads:  # a replica that replies has kept the lock
+                    await hold.round(hold.members - {replica}, lambda each: hold.node(each).stat(hold.call, ROOT_LOC))
+                if hold.settled and replica in hold.members:
+                    return outcome.reply
+                raise hold.lost()
+            if not hold.settled:
+                raise hold.lost()
+            return failed[min(failed)].reply
+
+        is_new = not self._holds.is_open(target.gfid)
+        try:
+            return await self._recovery.run({target.gfid: claim}, operation)
+        finally:
+            if is_new:  # its dirty flag would make all other readers take the lock too
+                self._holds.close_soon(target.gfid)
+
+    async def current(self, loc: Loc) -> frozenset[int]:
+        """Return replicas that have a current copy, or recently had."""
+
+        async def any_member(replica: int) -> frozenset[int]:
+            hold = self._holds.held(loc.gfid)
+            return frozenset([replica] if hold is None else hold.members)
+
+        if self._holds.held(loc.gfid) is not None:
+            return await self.read(loc, any_member)
+        known = self._afr.replicas.known_readable(loc.gfid)
+        return known or await self._inspect(loc) or await self._read_locked(loc, any_member)
+
+    # --- lookups ------------------------------------------------------------------------------------------------------
+
+    async def lookup(self, call: Call, loc: Loc) -> LookedUp:
+        afr = self._afr
+        asking = inspecting(afr, call)
+        asking.xdata = {key: value for key, value in (asking.xdata or {}).items() if key != "gfid-req"}
+        if not loc.name:
+            since = self._now()
+            outcomes = await ask_each(afr, afr.replicas.up, lambda each: afr.children[each].lookup(asking, loc))
+            found = await self._attributes(asking, loc.gfid, outcomes, since)
+            if found is None:
+                raise fail(errno.ENOENT, loc.gfid)
+            return found
+        entry = Loc(parent=loc.parent, name=loc.name)
+        for _ in range(LOOKUPS_MAX):
+            since = self._now()
+            decided = await self._unanimous(asking, loc)
+            if decided is None and isinstance(loc, HintedLoc):
+                return await lookup_components(afr, call, loc.hint)
+            named, outcomes = decided or await self._read_entry(asking, entry)
+            if named.errno == errno.ENODATA:  # it was added out of band, and is not part of the volume
+                raise fail(errno.ENOENT, loc.name)
+            gfid = named.reply.iatt.gfid
+            self._recovery.hints[gfid].entry = entry
+            if (found := await self._attributes(asking, gfid, outcomes, since)) is not None:
+                found.postparent = named.reply.postparent
+                return found
+        raise fail(errno.ESTALE, loc.name)
+
+    async def _unanimous(self, call: Call, loc: Loc) -> tuple[Outcome[LookedUp], Outcomes] | None:
+        """Look a name up without regard to its directory's state. Return None unless all replicas agree."""
+        afr = self._afr
+        if afr.strict_reads or len(afr.replicas.up) < self._replicas:
+            return None
+
+        def ask(replica: int) -> Awaitable[LookedUp]:
+            node = afr.children[replica]
+            return lookup_path(node, call, loc.hint) if isinstance(loc, HintedLoc) else node.lookup(call, loc)
+
+        outcomes = await ask_each(afr, afr.replicas.up, ask)
+        answers = {each.errno or each.reply.iatt.gfid for each in outcomes.values()}
+        if len(answers) > 1 or not answers.isdisjoint(FAILURES):
+            return None
+        return outcomes[afr.choice.of(afr.replicas.known_readable(loc.parent) or outcomes, loc.parent)], outcomes
+
+    async def _read_entry(self, call: Call, entry: Loc) -> tuple[Outcome[LookedUp], Outcomes]:
+        """Return what a current copy of the directory has at a name, and what all replicas have there."""
+        afr = self._afr
+
+        async def ask(replica: int) -> tuple[Outcome[LookedUp], Outcomes]:
+            asked = afr.replicas.up | {replica}
+            outcomes = await ask_each(afr, asked, lambda each: afr.children[each].lookup(call, entry))
+            if (error := outcomes[replica].error) is not None and error.errno in FAILURES:
+                raise error
+            return outcomes[replica], outcomes
+
+        return await self.read(Loc(entry.parent), ask, frozenset([entry.name]))
+
+    async def _attributes(self, call: Call, gfid: Gfid, outcomes: Outcomes, since: tuple[int, int]) -> LookedUp | None:
+        """Return the reply of a current copy, from `outcomes` if possible. Return None if the object is removed."""
+        afr, loc = self._afr, Loc(gfid)
+        seen = seen_in(afr, outcomes, gfid)
+        if readable := self._learn(loc, seen, since) or self._alike_while_changing(seen):
+            reply: LookedUp = outcomes[afr.read_child(readable, gfid)].reply
+        else:
+            try:
+                reply = await self.read(loc, lambda each: afr.children[each].lookup(call, loc))
+            except OSError as error:
+                if error.errno not in ABSENT:
+                    raise
+                return None
+        xdata = afr.unclean.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
+        return LookedUp(reply.iatt, None, without_own(afr.replicas.keys, xdata))
+
+    def _alike_while_changing(self, seen: Mapping[int, Seen]) -> Collection[int]:
+        """Return all replicas if an ordinary lookup may ignore their dirty flags, and so need not recall a lock."""
+        if self._afr.strict_reads or len(seen) < self._replicas:
+            return ()
+        first = seen[0]
+        for each in seen.values():
+            if each.state.parked or each.copy.unverified or each.copy.record != first.copy.record:
+                return ()
+            if not alike(each.iatt, first.iatt) or not (each.iatt.is_dir or self._holds.held(each.iatt.gfid)):
+                return ()
+        return seen.keys()
+
+    # --- listings -----------------------------------------------------------------------------------------------------
+
+    async def list(self, call: Call, fd: Fd, size: int, offset: int, attributes: bool) -> Entries:
+        """Return one page. Entries have attributes only if no replica is known to have missed anything."""
+        afr = self._afr
+        if not offset or self not in fd.slots:
+            fd.slots[self] = Listing()
+        listing: Listing = fd.slots[self]
+        asking = inspecting(afr, call)
+
+        async def ask(replica: int) -> tuple[int, Entries]:
+            node = afr.children[replica]
+            if listing.replica not in (None, replica):
+                return replica, Entries(await entries_of(node, afr.replicas.own_call(), fd.gfid), end=True)
+            page = node.readdirp(asking, fd, size, offset) if attributes else node.readdir(call, fd, size, offset)
+            return replica, await page
+
+        if listing.rest is None:
+            replica, page = await self.read(fd, ask, prefer=listing.replica)
+            if listing.replica in (None, replica):
+                listing.replica = replica
+                listing.names.update((entry.offset, entry.name) for entry in page.entries)
+                return await self._with_trusted_attributes(replica, page) if attributes else page
+            returned = set(listing.names.values())
+            others = [entry for entry in page.entries if entry.name not in returned]
+            listing.rest = [Entry(name, at) for at, name in listing.names.items()]
+            listing.rest += [
+                attrs.evolve(each, offset=at) for at, each in enumerate(others, max(listing.names, default=0) + 1)
+            ]
+            listing.positions = {entry.offset: position for position, entry in enumerate(listing.rest, 1)}
+        start = listing.positions.get(offset, 0)
+        end = start + max(1, size // ENTRY_BYTES)
+        return Entries(listing.rest[start:end], end >= len(listing.rest))
+
+    async def _with_trusted_attributes(self, replica: int, page: Entries) -> Entries:
+        afr = self._afr
+        is_healthy = not afr.strict_reads and len(afr.replicas.up) == self._replicas and await nothing_is_pending(afr)
+        for entry in page.entries:
+            iatt, xdata = entry.iatt, entry.xdata
+            entry.iatt = entry.xdata = None
+            if is_healthy and iatt is not None and self._looks_current(replica, iatt, xdata):
+                entry.iatt, entry.xdata = iatt, without_own(afr.replicas.keys, xdata)
+        return page
+
+    def _looks_current(self, replica: int, iatt: Iatt, xdata: Xdata | None) -> bool:
+        if self._holds.is_open(iatt.gfid):
+            return (hold := self._holds.held(iatt.gfid)) is not None and replica in hold.members
+        try:
+            return rules.is_clean(Seen.of(self._afr, replica, iatt, xdata).copy)
+        except OSError:  # a malformed record, which the caller's lookup handles
+            return False

@@ -1,0 +1,310 @@
+"""Recovery: making the copies of an object equal, in a new term, before it is used.
+
+A file is recovered among the replicas that have it; only the recovery of a directory that names it adds a copy. A
+directory that is not settled may have been removed, so it is recovered only if a settled directory names it.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from volgraph.graph import ROOT_GFID, Gfid, Iatt, Inodes, Loc, fail
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import ReplicasDiffer
+from volgraph.graph.runtime.concurrency import run_concurrently
+from volgraph.translators.common.parking import Request
+
+from ..replica_set import ReplicaSet
+from ..scan import INDICES
+from . import rules
+from .copying import Copier, add_placeholders, find
+from .holds import Hold, QuorumLost, Seen, abandoning
+from .rules import Action, Intent
+from .transaction import Claim, Holds, Transaction, common_members
+
+R = TypeVar("R")
+log = logging.getLogger("volgraph.afr")
+
+
+class OnlyPartialCopies(ReplicasDiffer):
+    """All online copies of the newest term are partial."""
+
+    def __init__(self, gfid: Gfid) -> None:
+        super().__init__(gfid.text, "the only complete copy is on a replica that is offline")
+        self.gfid = gfid
+
+
+class StaleParent(Exception):
+    """Too few replicas have a file, or a name for it, to tell whether it exists. `parents` may decide that."""
+
+    def __init__(self, gfid: Gfid, parents: Collection[Gfid]) -> None:
+        self.gfid, self.parents = gfid, parents
+
+
+@define
+class Healed:
+    """The result of a heal of one object."""
+
+    kind: int = 0
+    """The file type."""
+    source: int | None = None
+    """None if no recovery was needed."""
+    sinks: frozenset[int] = frozenset()
+    stale: frozenset[int] = frozenset()
+    """The replicas that still have no current copy."""
+    errors: Mapping[int, OSError] = field(factory=dict)
+    bytes: int = 0
+    created: Sequence[Gfid] = ()
+    """The entries for which placeholders were created."""
+
+
+@define
+class Hints:
+    """What this client has last seen of an object. Nothing is concluded from it without a check."""
+
+    entry: Loc | None = None
+    term: int = -1
+
+
+def is_named(seen: Mapping[int, Seen], replicas: int) -> bool:
+    """Return whether a majority has a name for the object, as it does while a settled directory names it."""
+    return rules.is_majority(sum(not each.state.parked for each in seen.values()), replicas)
+
+
+class Recovery:
+    def __init__(self, afr: ReplicaSet, holds: Holds) -> None:
+        self._afr, self._holds = afr, holds
+        self.hints = Inodes(Hints)
+
+    async def run(self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]]) -> R:
+        """Run a transaction. After `StaleParent`, heal the likely directories, and then all, before it is retried."""
+        try:
+            return await self._holds.run(claims, operation)
+        except StaleParent as stale:
+            gfid, parents = stale.gfid, stale.parents
+        for directories in (parents, None):
+            await self.heal_directories(directories)
+            self._holds.expire(gfid)
+            with suppress(StaleParent):
+                return await self._holds.run(claims, operation)
+        raise fail(errno.ESTALE, gfid)
+
+    async def heal_directories(self, gfids: Collection[Gfid] | None = None) -> None:
+        """Heal the directories among these objects. By default, heal all that the indices list or lead to."""
+        waiting = sorted(await self._afr.healer.marked(INDICES) or () if gfids is None else gfids)
+        created: list[Gfid] = []
+
+        async def heal(gfid: Gfid) -> None:
+            if any(seen.iatt.is_dir for seen in (await self._holds.inspect(gfid)).values()):
+                try:
+                    created.extend((await self.heal(gfid)).created)
+                except OSError as error:
+                    if error.errno != errno.ESTALE:
+                        raise
+
+        while waiting:
+            await run_concurrently(heal, waiting)
+            waiting, created = created if gfids is None else [], []
+
+    async def heal(self, gfid: Gfid, verify: bool = False, chosen: int | None = None) -> Healed:
+        """Bring all online copies of an object into one term. Raise ESTALE if it has been removed.
+
+        `verify` also compares clean copies. `chosen` is the source to use if there are `OnlyPartialCopies`.
+        """
+
+        async def operation(transaction: Transaction) -> Healed:
+            hold, healed = transaction[gfid], Healed()
+            hold.expired = True
+            kind = max((seen.iatt.kind for seen in hold.seen.values()), default=0)
+            with suppress(StaleParent):
+                await self._require_existing(transaction, hold, by_name=False)
+                if verify or hold.members != (hold.live if hold.is_dir else hold.seen.keys()):
+                    healed = await self._recover(transaction, hold, True, verify, chosen)
+            healed.kind, healed.errors = kind, hold.errors
+            healed.stale = frozenset(range(hold.replicas)) - hold.members
+            return healed
+
+        self._holds.expire(gfid)
+        return await self._holds.run({gfid: None}, operation)
+
+    # --- settling -----------------------------------------------------------------------------------------------------
+
+    async def settle(self, transaction: Transaction, gfid: Gfid, by_name: bool = False) -> Hold:
+        """Return the hold on an object once a majority is current. With `by_name`, a removed file gives ESTALE."""
+        hold = transaction[gfid]
+        if by_name or not hold.settled:
+            await self._require_existing(transaction, hold, by_name)
+        if not hold.settled:
+            await self._recover(transaction, hold, everywhere=False)
+        return hold
+
+    async def settle_together(self, transaction: Transaction, gfids: Sequence[Gfid]) -> list[Hold]:
+        """Settle several directories so that one majority is current in all."""
+        holds = [await self.settle(transaction, gfid) for gfid in gfids]
+        for hold in holds:
+            if hold.members != hold.live and not rules.is_majority(len(common_members(holds)), hold.replicas):
+                await self._recover(transaction, hold, everywhere=True)
+        return holds
+
+    async def _require_existing(self, transaction: Transaction, hold: Hold, by_name: bool) -> None:
+        reliable = hold.live if len(hold.live) == hold.replicas else hold.live - self._afr.replicas.resyncing
+        if not hold.settled and not rules.is_majority(len(reliable | hold.seen.keys()), hold.replicas):
+            raise hold.lost()
+        if hold.is_dir:
+            if not hold.settled and hold.gfid != ROOT_GFID:
+                await self.parent_of(transaction, hold.gfid)
+            return
+        having = {replica for replica, seen in hold.seen.items() if not (by_name and seen.state.parked)}
+        if rules.is_majority(len(having), hold.replicas):
+            return
+        if not hold.seen or rules.is_majority(len(hold.live - self._afr.replicas.resyncing - having), hold.replicas):
+            raise fail(errno.ESTALE, hold.gfid)
+        if hold.errors and not transaction.failed_before:
+            raise hold.lost()
+        parents = {seen.state.parent for seen in hold.seen.values() if seen.state.parked}
+        entry = self.hints[hold.gfid].entry
+        raise StaleParent(hold.gfid, parents if entry is None else {entry.parent, *parents})
+
+    async def parent_of(self, transaction: Transaction, directory: Gfid) -> Gfid:
+        """Return the parent of a directory, settled. Raise ESTALE if no path leads to the directory."""
+        parent = await self._find_parent(transaction, directory, {directory})
+        if parent is None:
+            raise fail(errno.ESTALE, directory)
+        return parent
+
+    async def _find_parent(self, transaction: Transaction, directory: Gfid, visited: set[Gfid]) -> Gfid | None:
+        """Settle the parents that the replicas report, until one of them names the directory.
+
+        The true parent names it on a majority, so some replica reports it, or a directory whose intent leads to it.
+        """
+        hold = transaction[directory]
+        while True:
+            found = {replica: await find(hold, replica, hold.loc) for replica in sorted(hold.live)}
+            states = {replica: each[1] for replica, each in found.items() if each is not None}
+            parents = {state.parent for state in states.values()}
+            transaction.require(parents)
+            for replica, state in states.items():
+                parent = transaction[state.parent]
+                if parent.settled and replica in parent.members and not state.parked:
+                    return parent.gfid
+            unsettled = sorted(gfid for gfid in parents - visited if not transaction[gfid].settled)
+            if not unsettled:
+                if not rules.is_majority(
+                    len(hold.live.intersection(*[transaction[g].live for g in parents])), hold.replicas
+                ):
+                    raise hold.lost()
+                return None
+            parent = transaction[unsettled[0]]
+            visited.add(parent.gfid)
+            if parent.gfid == ROOT_GFID or await self._find_parent(transaction, parent.gfid, visited):
+                await self._recover(transaction, parent, everywhere=False)
+
+    # --- recovering ---------------------------------------------------------------------------------------------------
+
+    async def _recover(
+        self, transaction: Transaction, hold: Hold, everywhere: bool, verify: bool = False, chosen: int | None = None
+    ) -> Healed:
+        """Recover an object, or both directories of its open intent."""
+        transaction.require()
+        intent = rules.shared_intent(hold.copies)
+        if intent is not None:
+            both = [transaction[intent.new_parent], transaction[intent.old_parent]]
+            for each in both:
+                await add_placeholders(each)
+                each.require_quorum(each.live)
+            if all(rules.shared_intent(each.copies) == intent for each in both):
+                return (await self._finish_move(transaction, intent, chosen))[hold.gfid]
+        return await self._equalize(transaction, hold, None, everywhere, verify, chosen)
+
+    async def _finish_move(self, transaction: Transaction, intent: Intent, chosen: int | None) -> dict[Gfid, Healed]:
+        """The new directory decides whether the move has happened. Both keep the intent until both are recovered."""
+        both = [transaction[intent.new_parent], transaction[intent.old_parent]]
+        with abandoning(both):
+            healed = {hold.gfid: await self._equalize(transaction, hold, intent, True, False, chosen) for hold in both}
+            await store_intent(transaction, both, None)
+        return healed
+
+    async def _equalize(
+        self,
+        transaction: Transaction,
+        hold: Hold,
+        intent: Intent | None,
+        everywhere: bool,
+        verify: bool,
+        chosen: int | None,
+    ) -> Healed:
+        """Begin a term with equal copies. Unless `everywhere`, stale ones are left out if a majority remains."""
+        sources = rules.sources(hold.copies)
+        is_enough = not everywhere and not transaction.failed_before and rules.is_majority(len(sources), hold.replicas)
+        if hold.is_dir and not is_enough:
+            await add_placeholders(hold)
+        participants = sources if is_enough else frozenset(hold.seen)
+        hold.require_quorum(participants)
+        copier = Copier(transaction, hold, self._choose_source(transaction, hold, chosen))
+        if intent is not None and hold.gfid == intent.old_parent:
+            await self._correct_old_entry(transaction, copier, intent)
+        trusted = hold.members if copier.source in hold.members and not verify else {copier.source}
+        equal, sinks = set[int](), set[int]()
+        for replica in sorted(participants - trusted):
+            with suppress(QuorumLost):
+                is_complete = replica in hold.seen and not hold.seen[replica].copy.record.partial
+                (equal if is_complete and await copier.is_equal(replica) else sinks).add(replica)
+            hold.node(copier.source)
+        if not sinks and hold.members == participants:
+            return Healed()
+
+        async def before_step(step: rules.Step) -> None:
+            for replica in sorted(step.replicas & hold.live):
+                hold.node(copier.source)
+                try:
+                    if step.action is Action.OVERWRITE:
+                        self._log_overwrite(hold, copier.source, replica)
+                        await copier.overwrite(replica)
+                    elif step.action is Action.STAMP and replica in equal:
+                        await copier.align(replica)
+                except QuorumLost:
+                    if replica in hold.live:
+                        raise
+
+        hold.size = None
+        await hold.begin_term(participants, intent, sinks, before_step)
+        self._afr.changed()
+        return Healed(0, copier.source, frozenset(sinks & hold.members), bytes=copier.bytes, created=copier.created)
+
+    def _choose_source(self, transaction: Transaction, hold: Hold, chosen: int | None) -> int:
+        sources = rules.sources(hold.copies)
+        if not sources and chosen is not None and chosen in hold.seen:
+            return chosen
+        if not sources:
+            raise hold.lost() if hold.errors else OnlyPartialCopies(hold.gfid)
+        sources = sources.difference(transaction.failed_before) or sources
+        return self._afr.choice.of(sources & hold.members or sources, hold.gfid)
+
+    def _log_overwrite(self, hold: Hold, source: int, sink: int) -> None:
+        name_of = self._afr.replicas.name_of
+        facts = self._afr.name, hold.gfid.text, name_of(sink), hold.seen[sink].copy.record.term, name_of(source)
+        log.info("%s: overwriting %s on %s (term %d) from %s, which has the newest term", *facts)
+
+    async def _correct_old_entry(self, transaction: Transaction, copier: Copier, intent: Intent) -> None:
+        """Give the source of the old directory the old entry if and only if the new directory lacks the new one."""
+        old, new, source = transaction[intent.old_parent], transaction[intent.new_parent], copier.source
+        if source not in new.members:
+            raise new.lost()
+        arrived = await find(new, source, Loc(parent=new.gfid, name=intent.new_name))
+        left = await find(old, source, Loc(parent=old.gfid, name=intent.old_name))
+        wanted: dict[bytes, Iatt] = {}
+        if arrived is None or arrived[0].gfid != intent.gfid:
+            moved = await find(old, source, Loc(intent.gfid))
+            wanted = {} if moved is None else {intent.old_name: moved[0]}
+        await copier.set_entries(source, {} if left is None else {intent.old_name: left[0]}, wanted)
+
+
+async def store_intent(transaction: Transaction, both: Sequence[Hold], intent: Intent | None) -> None:
+    """Sync two directories, and commit an intent on them, or its removal."""
+    records = {hold: dict.fromkeys(hold.members, hold.record._replace(intent=intent)) for hold in both}
+    await run_concurrently(lambda hold: hold.store(records[hold], Request.SYNC_BEFORE | Request.SYNC_AFTER), both)
+    await transaction.commit(both)

@@ -1,0 +1,186 @@
+"""The sweep: destroying the parked objects that no undecided operation can bring back."""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections.abc import Awaitable, Collection, Mapping
+from functools import partial
+from typing import TypeAlias
+
+from volgraph.graph import ROOT_GFID, Entry, Fd, Gfid, Loc, ReplyFuture
+from volgraph.graph.helpers import entries_of
+from volgraph.graph.runtime.concurrency import run_concurrently
+from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY
+
+from ..listing import list_directory
+from ..read.inspection import ABSENT
+from ..replica_set import ReplicaSet
+from ..scan import UNDER_CHANGE, find_on
+from . import rules
+from .copying import find, park
+from .holds import Seen, ask_each, inspecting
+from .recovery import Recovery
+from .transaction import Holds, Transaction
+
+log = logging.getLogger("volgraph.afr")
+
+Parked: TypeAlias = dict[Gfid, dict[int, Entry]]
+"""The entries of the parking directories, by object and replica."""
+
+DELAY_SECONDS = 1.0
+"""How long removals are collected, so that they share one sync."""
+
+
+class Sweeper:
+    def __init__(self, afr: ReplicaSet, holds: Holds, recovery: Recovery) -> None:
+        self._afr, self._holds, self._recovery = afr, holds, recovery
+        self._is_due = self._has_timer = False
+        self._running: ReplyFuture[None] | None = None
+
+    def schedule(self) -> None:
+        """Sweep soon, because this client has parked something."""
+        self._is_due = True
+        if not self._has_timer:
+            self._has_timer = True
+            self._afr.tasks.start_daemon(self._sweep_later())
+
+    async def _sweep_later(self) -> None:
+        try:
+            while self._is_due:
+                await self._afr.seams.clock.sleep(DELAY_SECONDS)
+                await self.catch_up()
+        finally:
+            self._has_timer = False
+            if self._is_due:  # the graph is closing, and waits for this
+                self._afr.tasks.start(self.catch_up())
+
+    async def catch_up(self) -> bool:
+        """Finish the scheduled sweep now. Return whether there was one."""
+        was_due = self._is_due or self._running is not None
+        if self._running is not None:
+            await self._running
+        if self._is_due and self._running is None:
+            self._is_due, self._running = False, self._afr.tasks.start(self._sweep_or_defer())
+        if self._running is not None:
+            await self._running
+        return was_due
+
+    async def _sweep_or_defer(self) -> None:
+        try:
+            await self.sweep()
+        except OSError as error:
+            log.debug("%s: the sweep is left to the healer: %s", self._afr.name, error)
+            self._afr.healer.wake_later()
+        finally:
+            self._running = None
+
+    async def parked(self, replicas: Collection[int] | None = None) -> Parked:
+        """List the parking directories, by default of the online replicas."""
+        afr, found = self._afr, Parked()
+        call, asked = inspecting(afr, afr.replicas.own_call()), afr.replicas.up if replicas is None else replicas
+        listings = await ask_each(afr, asked, lambda each: entries_of(afr.children[each], call, PARKING_GFID, True))
+        for replica, listing in listings.items():
+            for entry in listing.reply:
+                if entry.iatt is not None:
+                    found.setdefault(entry.iatt.gfid, {})[replica] = entry
+        return found
+
+    async def sweep(self) -> int:
+        """Destroy what no online replica names, and return the number of objects."""
+        destroyed, has_more = 0, True
+        while has_more and (removed := await self._removed()):
+            parked_entries: list[Gfid] = []
+            await run_concurrently(partial(self._destroy, removed, parked_entries), sorted(removed))
+            destroyed, has_more = destroyed + len(removed), bool(parked_entries)
+        return destroyed
+
+    async def _removed(self) -> Parked:
+        """Return the objects whose removal is decided and durable.
+
+        An entry's name changes whenever it is parked again, so two equal listings show that it had no name in between.
+        """
+        afr, up = self._afr, frozenset(self._afr.replicas.up)
+        generation, is_complete = afr.replicas.generation, len(up) == len(afr.children)
+        has_majority = rules.is_majority(len(up - afr.replicas.resyncing), len(afr.children))
+        if not is_complete and (not has_majority or up & afr.unclean.children):
+            return {}
+        if not (before := await self._nameless(up)):
+            return {}
+        copies = [Seen.of(afr, r, e.iatt, e.xdata) for each in before.values() for r, e in each.items() if e.iatt]
+        if not is_complete:
+            await self._recovery.heal_directories(await afr.healer.marked([UNDER_CHANGE]) or ())
+            await run_concurrently(self._commit, sorted({seen.state.parent for seen in copies}))
+        if ballot := max(seen.copy.record.ballot for seen in copies):
+            await self._recovery.run({ROOT_GFID: None}, partial(self._raise_root_term, ballot))
+        call, parking = afr.replicas.own_call(), Fd(PARKING_GFID, is_dir=True)
+        for outcome in (await ask_each(afr, up, lambda each: afr.children[each].fsyncdir(call, parking))).values():
+            if outcome.error is not None:
+                raise outcome.error
+        after = await self._nameless(up)
+        if generation != afr.replicas.generation:
+            raise OSError(errno.EAGAIN, "a replica came or went")
+        return {gfid: entries for gfid, entries in after.items() if _state(entries) == _state(before.get(gfid, {}))}
+
+    async def _nameless(self, replicas: frozenset[int]) -> Parked:
+        """Return the objects that are parked or absent on each of these replicas."""
+        afr, parked = self._afr, await self.parked(replicas)
+
+        async def check(gfid: Gfid) -> None:
+            for replica in sorted(replicas - parked[gfid].keys()):
+                if await find_on(afr.children[replica], afr.replicas.own_call(), Loc(gfid)) is not None:
+                    del parked[gfid]
+                    return
+
+        await run_concurrently(check, [gfid for gfid, entries in parked.items() if len(entries) < len(replicas)])
+        return parked
+
+    async def _commit(self, directory: Gfid) -> None:
+        """Exclude offline replicas from a directory's term. They may not have synced a removal."""
+
+        async def operation(transaction: Transaction) -> None:
+            await (await self._recovery.settle(transaction, directory)).commit()
+
+        try:
+            await self._recovery.run({directory: None}, operation)
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
+
+    async def _raise_root_term(self, ballot: int, transaction: Transaction) -> None:
+        """Preserve the ballots of destroyed objects in the root's term, in case a gfid is used again."""
+        root = await self._recovery.settle(transaction, ROOT_GFID)
+        root.expired = True
+        if root.record.term < ballot:
+            await root.begin_term(root.members, above=ballot)
+
+    async def _destroy(self, removed: Parked, emptied: list[Gfid], gfid: Gfid) -> None:
+        afr, entries, call = self._afr, removed[gfid], self._afr.replicas.own_call()
+        fop = "rmdir" if any(entry.iatt and entry.iatt.is_dir for entry in entries.values()) else "unlink"
+
+        def destroy(replica: int) -> Awaitable[object]:
+            reply: Awaitable[object] = getattr(afr.children[replica], fop)(
+                call, Loc(parent=PARKING_GFID, name=entries[replica].name)
+            )
+            return reply
+
+        async def empty(replica: int, transaction: Transaction) -> None:
+            """Park the entries of a stale copy. They may have other names on the other replicas."""
+            hold = transaction[gfid]
+            hold.keep_dirty(replica)
+            if await find(hold, replica, Loc(parent=PARKING_GFID, name=entries[replica].name)):
+                for name, iatt in await hold.ask(replica, lambda node: list_directory(node, call, gfid)):
+                    await park(hold, replica, name, iatt.is_dir)
+                await destroy(replica)
+
+        log.debug("%s: destroying %s: no replica has a name for it", afr.name, gfid.text)
+        for replica, outcome in (await ask_each(afr, entries, destroy)).items():
+            if outcome.errno == errno.ENOTEMPTY:
+                emptied.append(gfid)
+                await self._holds.run({gfid: None}, partial(empty, replica))
+            elif outcome.error is not None and outcome.errno not in ABSENT:
+                raise outcome.error
+
+
+def _state(entries: Mapping[int, Entry]) -> object:
+    return {replica: (entry.name, (entry.xdata or {}).get(RECORD_KEY)) for replica, entry in entries.items()}

@@ -1,0 +1,341 @@
+"""Transactions: operations on a set of holds, and this client's table of holds.
+
+A transaction takes its holds in gfid order. If it turns out to need another, it leaves all and starts again. It runs
+in a task of the graph, so a cancelled caller never interrupts it.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, TypeAlias, TypeVar
+
+from volgraph.graph import Gfid, Loc, Outcome, ReplyFuture
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import DAMAGED, is_outcome_unknown, outcome_unknown
+from volgraph.graph.runtime.futures import all_settled
+
+from ..quorum import combined_error
+from ..replica_set import ReplicaSet
+from ..txn.eager_lock import OPEN_MAX, RENEWALS_MAX
+from . import rules
+from .holds import DOMAIN, Hold, Outcomes, QuorumLost, Seen, abandoning, ask_each, changing, inspecting, seen_in
+
+R = TypeVar("R")
+
+Claim: TypeAlias = range | frozenset[bytes] | None
+"""The bytes or entries that a transaction uses, or None for all. Those with disjoint claims share a hold."""
+
+ATTEMPTS_MAX = 4
+"""How often a transaction that has sent no change is attempted while replicas fail."""
+ATOMIC_ON_FULL_DISK = frozenset(("writev", "create", "mknod", "mkdir", "symlink", "link", "unlink", "rmdir", "rename"))
+"""The fops that have changed nothing if they fail for lack of space."""
+
+
+class Restart(Exception):
+    """The transaction must start again, with exclusive holds that include those on `gfids`."""
+
+    def __init__(self, gfids: Iterable[Gfid] = ()) -> None:
+        self.gfids = frozenset(gfids)
+
+
+@define(eq=False)
+class Transaction:
+    """One attempt at an operation."""
+
+    afr: ReplicaSet
+    failed_before: Collection[int]
+    """The replicas that have failed in earlier attempts."""
+    holds: dict[Gfid, Hold] = field(factory=dict)
+    is_shared: bool = False
+    sent: bool = False
+
+    def __getitem__(self, gfid: Gfid) -> Hold:
+        """Return the hold on an object. Raise `Restart` if the transaction has none."""
+        if gfid not in self.holds:
+            raise Restart([gfid])
+        return self.holds[gfid]
+
+    def require(self, gfids: Collection[Gfid] = ()) -> None:
+        """Raise `Restart` unless the transaction has holds on these objects, and shares none of its holds."""
+        if self.is_shared or not self.holds.keys() >= set(gfids):
+            raise Restart(gfids)
+
+    async def commit(self, changed: Sequence[Hold], unchanged: Sequence[Hold] = ()) -> frozenset[int]:
+        """Return the replicas that are members of all holds, after making them the holders of the `changed` objects."""
+        holds = [*changed, *unchanged]
+        while True:
+            members = common_members(holds)
+            if not rules.is_majority(len(members), len(self.afr.children)):
+                raise max(holds, key=lambda hold: len(hold.errors)).lost()
+            for hold in changed:
+                hold.members &= members
+                await hold.commit()
+            if members == common_members(holds):
+                return members
+
+    async def change(
+        self, changed: Sequence[Hold], fop: str, args: Sequence[Any], unchanged: Sequence[Hold] = ()
+    ) -> Outcomes:
+        """Apply a fop to the members, and commit the result that a majority of the replicas shares.
+
+        Return those outcomes, which may be refusals. After an exception, the change may still take effect.
+        """
+        afr, members = self.afr, await self.commit(changed, unchanged)
+        self.sent = True
+        try:
+            with changing(changed):
+                outcomes = await ask_each(afr, members, lambda replica: getattr(afr.children[replica], fop)(*args))
+                agreed = _majority_result(fop, outcomes, len(afr.children))
+                for replica in sorted(members - agreed.keys()):
+                    error = outcomes[replica].error or OSError(errno.EIO, "its result differs from the majority's")
+                    for hold in changed:
+                        hold.drop(replica, error)
+            with abandoning(changed):
+                await self.commit(changed)
+        except OSError as error:
+            outcome_unknown(error)
+            raise
+        afr.changed()
+        return agreed
+
+
+def common_members(holds: Sequence[Hold]) -> frozenset[int]:
+    return frozenset(holds[0].members).intersection(*[hold.members for hold in holds[1:]])
+
+
+def _majority_result(fop: str, outcomes: Outcomes, replicas: int) -> Outcomes:
+    """Return the outcomes of a majority whose copies are still equal. Raise an error if there is none."""
+    groups: dict[tuple[int, int], Outcomes] = {}
+    for replica, outcome in outcomes.items():
+        if outcome.error is None or _changed_nothing(fop, outcome.error):
+            groups.setdefault((outcome.errno, getattr(outcome.value, "count", 0)), {})[replica] = outcome
+    for group in groups.values():
+        if rules.is_majority(len(group), replicas):
+            return group
+    unsure: list[Outcome[Any]] = [each for each in outcomes.values() if each.errno in _FAULTS]
+    if unsure:
+        raise combined_error(unsure)
+    if all(each.ok for each in outcomes.values()):
+        raise OSError(errno.ENOSPC, "the replicas wrote different amounts")
+    raise OSError(errno.EIO, f"the replicas have different results for {fop}")
+
+
+_NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))
+_FAULTS = frozenset((errno.ENOTCONN, errno.EIO, errno.EROFS, errno.EBADFD, *_NO_SPACE, *DAMAGED))
+
+
+def _changed_nothing(fop: str, error: OSError) -> bool:
+    if error.errno in _NO_SPACE:
+        return fop in ATOMIC_ON_FULL_DISK
+    return not is_outcome_unknown(error) and error.errno not in _FAULTS
+
+
+# --- the table of holds -----------------------------------------------------------------------------------------------
+
+
+@define(eq=False)
+class Ticket:
+    """A transaction's place in the queue of one object."""
+
+    claim: Claim
+    granted: ReplyFuture[None] = field(factory=ReplyFuture)
+
+    def conflicts(self, other: Ticket) -> bool:
+        ours, theirs = self.claim, other.claim
+        if isinstance(ours, range) and isinstance(theirs, range):
+            return ours.start < theirs.stop and theirs.start < ours.stop
+        return not (isinstance(ours, frozenset) and isinstance(theirs, frozenset) and ours.isdisjoint(theirs))
+
+
+@define(eq=False)
+class Queue:
+    """The transactions of this client that use one object or wait for it. They start in arrival order."""
+
+    hold: Hold | None = None
+    running: list[Ticket] = field(factory=list)
+    waiting: list[Ticket] = field(factory=list)
+    closing: ReplyFuture[None] | None = None
+    used: bool = True
+    renewals: int = 0
+
+    def grant(self) -> None:
+        while self.waiting:
+            ticket = self.waiting[0]
+            is_reusable = self.hold is not None and self.hold.reusable
+            if self.running and (not is_reusable or any(map(ticket.conflicts, self.running))):
+                return
+            if not is_reusable:
+                ticket.claim = None
+            self.running.append(self.waiting.pop(0))
+            ticket.granted.resolve(None)
+
+
+class Holds:
+    """The holds of one mirror. An idle hold is released after `post-op-delay-secs`, or when another client wants it."""
+
+    def __init__(self, afr: ReplicaSet) -> None:
+        self._afr, self.domain = afr, DOMAIN
+        self._queues: dict[Gfid, Queue] = {}
+        self._is_eager = bool(afr.eager_lock and afr.post_op_delay)
+        self._has_timer = False
+
+    def held(self, gfid: Gfid) -> Hold | None:
+        """Return this client's hold on an object, if it is settled."""
+        queue = self._queues.get(gfid)
+        return queue.hold if queue is not None and queue.hold is not None and queue.hold.reusable else None
+
+    async def inspect(self, gfid: Gfid) -> dict[int, Seen]:
+        """Return the copies of an object on the online replicas, without a lock."""
+        afr = self._afr
+        call = inspecting(afr, afr.replicas.own_call())
+        outcomes = await ask_each(afr, afr.replicas.up, lambda each: afr.children[each].lookup(call, Loc(gfid)))
+        return seen_in(afr, outcomes, gfid)
+
+    async def run(self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]]) -> R:
+        """Run an operation in a transaction, again after each `Restart`."""
+        work: ReplyFuture[Any] = self._afr.tasks.start(self._run(claims, operation))
+        try:
+            result: R = await work
+        finally:
+            if not work.settled:
+                self._afr.finishing[over := all_settled([work])] = None
+                over.when_settled(lambda: self._afr.finishing.pop(over))
+        return result
+
+    async def _run(self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]]) -> R:
+        failed, attempts = set[int](), 0
+        while True:
+            transaction = Transaction(self._afr, failed)
+            try:
+                return await self._attempt(transaction, claims, operation)
+            except Restart as restart:
+                claims = dict.fromkeys((*claims, *restart.gfids))
+            except QuorumLost:
+                attempts += 1
+                if transaction.sent or attempts == ATTEMPTS_MAX:
+                    raise
+                for hold in transaction.holds.values():
+                    failed.update(hold.errors)
+                    hold.expired = True
+
+    async def _attempt(
+        self, transaction: Transaction, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]]
+    ) -> R:
+        tickets: dict[Gfid, Ticket] = {}
+        try:
+            for gfid in sorted(claims):
+                ticket = tickets[gfid] = self._enqueue(gfid, claims[gfid])
+                await ticket.granted
+                queue = self._queues[gfid]
+                if queue.hold is None or (ticket.claim is None and not queue.hold.reusable):
+                    await self._renew(gfid, queue)
+                assert queue.hold is not None
+                transaction.holds[gfid], queue.used = queue.hold, True
+                transaction.is_shared |= ticket.claim is not None
+            return await operation(transaction)
+        finally:
+            closing = [self._close(gfid) for gfid in tickets if not self._may_keep(gfid)]
+            for gfid, ticket in tickets.items():
+                self._dequeue(gfid, ticket)
+            if closing and not self._afr.tasks.closed:
+                await all_settled(closing)
+
+    def _may_keep(self, gfid: Gfid) -> bool:
+        hold = self.held(gfid)
+        if hold is None or not self._is_eager or len(self._queues) > OPEN_MAX:
+            return False
+        return self._afr.eager_entry_lock != "off" or not hold.is_dir
+
+    async def _renew(self, gfid: Gfid, queue: Queue) -> None:
+        if queue.hold is not None:
+            await queue.hold.release()
+        hold = queue.hold = Hold(self._afr, gfid)
+        if not rules.is_majority(len(hold.live), hold.replicas):
+            raise hold.lost()
+        if self._is_eager and not self._has_timer:
+            self._has_timer = True
+            self._afr.tasks.start_daemon(self._release_idle())
+        await hold.acquire()
+
+    def _enqueue(self, gfid: Gfid, claim: Claim) -> Ticket:
+        queue = self._queues.get(gfid) or self._queues.setdefault(gfid, Queue())
+        queue.waiting.append(ticket := Ticket(claim))
+        queue.grant()
+        return ticket
+
+    def _dequeue(self, gfid: Gfid, ticket: Ticket) -> None:
+        queue = self._queues[gfid]
+        (queue.running if ticket.granted.settled else queue.waiting).remove(ticket)
+        queue.grant()
+        if queue.hold is None and not queue.running:
+            del self._queues[gfid]
+
+    def _close(self, gfid: Gfid) -> ReplyFuture[None]:
+        """Release a hold after the transactions that are already queued."""
+        queue = self._queues[gfid]
+        if queue.closing is None:
+            queue.closing = self._afr.tasks.start(self._release(gfid, queue, self._enqueue(gfid, None)))
+        return queue.closing
+
+    async def _release(self, gfid: Gfid, queue: Queue, ticket: Ticket) -> None:
+        try:
+            await ticket.granted
+            if queue.hold is not None:
+                await queue.hold.release()
+        finally:
+            queue.hold, queue.closing, queue.renewals = None, None, 0
+            self._dequeue(gfid, ticket)
+
+    async def _release_idle(self) -> None:
+        while self._queues:
+            await self._afr.seams.clock.sleep(self._afr.post_op_delay)
+            for gfid, queue in self._queues.items():
+                if not queue.used or queue.renewals >= RENEWALS_MAX:
+                    self._close(gfid)
+                queue.used, queue.renewals = False, queue.renewals + 1
+        self._has_timer = False
+
+    def expire(self, gfid: Gfid) -> None:
+        """Make the next transaction on an object inspect its copies again."""
+        queue = self._queues.get(gfid)
+        if queue is not None and queue.hold is not None:
+            queue.hold.expired = True
+            self._close(gfid)
+
+    # --- the `EagerLocks` interface -----------------------------------------------------------------------------------
+
+    @property
+    def any_open(self) -> bool:
+        return bool(self._queues)
+
+    def is_open(self, gfid: Gfid) -> bool:
+        return gfid in self._queues
+
+    def close_soon(self, gfid: Gfid) -> None:
+        if gfid in self._queues:
+            self._close(gfid)
+
+    async def close(self, gfid: Gfid) -> None:
+        if gfid in self._queues:
+            await self._close(gfid)
+
+    def close_all_soon(self) -> None:
+        for gfid in self._queues:
+            self._close(gfid)
+
+    async def close_all(self) -> None:
+        await all_settled([self._close(gfid) for gfid in self._queues])
+
+    def contended(self, gfid: Gfid, is_dir: bool) -> None:
+        self.close_soon(gfid)
+
+    def child_state_changed(self, child: int) -> None:
+        for gfid, queue in self._queues.items():
+            if queue.hold is not None:
+                queue.hold.drop(child)
+                self.expire(gfid)
+
+    def disable_eager_locks(self) -> None:
+        self._is_eager = False
+        self.close_all_soon()
