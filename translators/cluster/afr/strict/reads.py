@@ -31,6 +31,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.features import HintedLoc, lookup_components, lookup_path
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.runtime.concurrency import run_concurrently
 
 from ..changelog import without_own
 from ..read.fast_path import alike
@@ -270,7 +271,7 @@ class Reader:
     # --- listings -----------------------------------------------------------------------------------------------------
 
     async def list(self, call: Call, fd: Fd, size: int, offset: int, attributes: bool) -> Entries:
-        """Return one page. Entries have attributes only if no replica is known to have missed anything."""
+        """Return one page, from the replica of the earlier pages while that is current."""
         afr = self._afr
         if not offset or self not in fd.slots:
             fd.slots[self] = Listing()
@@ -289,7 +290,7 @@ class Reader:
             if listing.replica in (None, replica):
                 listing.replica = replica
                 listing.names.update((entry.offset, entry.name) for entry in page.entries)
-                return await self._with_trusted_attributes(replica, page) if attributes else page
+                return await self._with_current_attributes(asking, replica, page) if attributes else page
             returned = set(listing.names.values())
             others = [entry for entry in page.entries if entry.name not in returned]
             listing.rest = [Entry(name, at) for at, name in listing.names.items()]
@@ -301,14 +302,29 @@ class Reader:
         end = start + max(1, size // ENTRY_BYTES)
         return Entries(listing.rest[start:end], end >= len(listing.rest))
 
-    async def _with_trusted_attributes(self, replica: int, page: Entries) -> Entries:
-        afr = self._afr
+    async def _with_current_attributes(self, call: Call, replica: int, page: Entries) -> Entries:
+        """Keep the attributes of a page if no replica is known to have missed anything, or else ask all replicas.
+
+        An entry that would need a recovery or another client's lock gets none.
+        """
+        afr, unsure = self._afr, list[tuple[Entry, Loc]]()
         is_healthy = not afr.strict_reads and len(afr.replicas.up) == self._replicas and await nothing_is_pending(afr)
         for entry in page.entries:
             iatt, xdata = entry.iatt, entry.xdata
             entry.iatt = entry.xdata = None
-            if is_healthy and iatt is not None and self._looks_current(replica, iatt, xdata):
+            if iatt is not None and is_healthy and self._looks_current(replica, iatt, xdata):
                 entry.iatt, entry.xdata = iatt, without_own(afr.replicas.keys, xdata)
+            elif iatt is not None:
+                unsure.append((entry, Loc(iatt.gfid)))
+
+        async def look_up(entry: Entry, loc: Loc) -> None:
+            since = self._now()
+            outcomes = await ask_each(afr, afr.replicas.up, lambda each: afr.children[each].lookup(call, loc))
+            if self._holds.held(loc.gfid) or self._learn(loc, seen_in(afr, outcomes, loc.gfid), since):
+                found = await self._attributes(call, loc.gfid, outcomes, since)
+                entry.iatt, entry.xdata = (None, None) if found is None else (found.iatt, found.xdata)
+
+        await run_concurrently(lambda each: look_up(*each), unsure)
         return page
 
     def _looks_current(self, replica: int, iatt: Iatt, xdata: Xdata | None) -> bool:
