@@ -262,6 +262,7 @@ class Backlog:
     - `removes`: by replica name, how many entries a heal will remove, as far as that is cheap to find.
     - `damaged`: by replica name, the paths that its file system cannot read.
     - `failure`: why nothing could be counted, or "".
+    - `parked`: how many removed objects still take space. They need no heal.
     """
 
     pending: int = 0
@@ -272,6 +273,7 @@ class Backlog:
     removes: Mapping[str, int] = field(factory=dict)
     damaged: Mapping[str, Sequence[str]] = field(factory=dict)
     failure: str = ""
+    parked: int = 0
 
     @classmethod
     def of(cls, report: HealReport) -> Backlog:

@@ -158,6 +158,7 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
             is_mirror=healer is not None and healer.is_mirror,
             conflicts=0 if backlog is None else backlog.conflicts,
             unfinished=0 if backlog is None else backlog.unfinished,
+            parked=0 if backlog is None else backlog.parked,
             misses=misses[name],
             lacks=lacks[name],
             removes=removes[name],

@@ -51,6 +51,7 @@ class NodeStatus:
     - `healed_at`, `compared_at`: when the last heal, and the last comparison of all files, ended.
     - `last_change`: while a replica is missing, when the others were last changed or compared with all replicas.
     - `versions`: the number of conflict copies that the operator has not removed yet.
+    - `parked`: with `strict-writes`, the number of removed objects whose space has not been freed yet.
 
     For a replica:
 
@@ -121,6 +122,7 @@ class NodeStatus:
     """In the top node of a served volume, the `CLI_VERSION` of its server, which decides how hints are spelled."""
     scanned: int = 0
     leaves: int = 0
+    parked: int = 0
 
     def __repr__(self) -> str:
         """Return a short form for notebooks: `<mirror up: a up, b down>`."""
@@ -224,6 +226,8 @@ def row_text(node: NodeStatus, brief: bool = False) -> str:
         facts.append(f"via {node.server} (standby: {' '.join(node.standbys)})")
     if node.pending is not None:
         facts.append(f"{node.pending} to be healed")
+    if node.parked:
+        facts.append(f"{node.parked:,} parked")
     if node.lag is not None:
         facts.append(f"{node.lag.target} is {lag_text(node.lag)}")
         if node.lag.history_bytes:
@@ -334,6 +338,7 @@ def node_from_json(value: object) -> NodeStatus:
         last_change=fields.time("last_change"),
         scanned=fields.count("scanned") or 0,
         leaves=fields.count("leaves") or 0,
+        parked=fields.count("parked") or 0,
         versions=fields.count("versions") or 0,
         behind=None if behind is None else node_from_json(behind),
         server=fields.get("server", str, ""),

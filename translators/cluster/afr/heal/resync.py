@@ -75,14 +75,23 @@ async def before_full_heal(afr: ReplicaSet) -> None:
 async def after_full_heal(afr: ReplicaSet) -> None:
     """Tell the unclean children that they are trusted again, if all children are online.
 
-    Call this once nothing remains to heal. If the unclean children form a quorum by themselves, only an afr above can
-    know what they have lost, so it is left to that afr to tell them.
+    Call this once nothing remains to heal.
     """
     suspects, replicas = afr.unclean, afr.replicas
     if len(replicas.up) < len(replicas.children):
         return
     all_suspect = len(suspects.children) == len(replicas.children)
     suspects.rebuilt |= suspects.children if all_suspect else suspects.children & suspects.rebuilding
+    await trust_rebuilt(afr)
+
+
+async def trust_rebuilt(afr: ReplicaSet) -> None:
+    """Clear the unclean state of the children that a heal has rebuilt.
+
+    If the unclean children form a quorum by themselves, only an afr above can know what they have lost, so this is left
+    to that afr.
+    """
+    suspects, replicas = afr.unclean, afr.replicas
     if suspects.decisive and afr.below_another:
         return
     if suspects.decisive and suspects.rebuilt and afr.is_inner:
@@ -281,9 +290,9 @@ async def heal_nested_split_brain(healing: HealContext) -> None:
 
 
 def _afrs_by_child(afr: ReplicaSet) -> list[tuple[int, ReplicaSet]]:
-    """Return every afr below each child, lowest first, paired with the index of that child."""
+    """Return each afr below that can have a split-brain, lowest first, paired with the index of its child."""
     nodes = [(child, node) for child, top in enumerate(afr.children) for node in own_nodes(top)]
-    return [(child, node) for child, node in nodes if isinstance(node, ReplicaSet)]
+    return [(child, node) for child, node in nodes if isinstance(node, ReplicaSet) and not node.strict_writes]
 
 
 async def _find_nested_split_brains(healing: HealContext) -> tuple[NestedSplitBrain, frozenset[int]]:

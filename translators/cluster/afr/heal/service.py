@@ -223,6 +223,10 @@ class HealService(ABC):
             found |= part
         return found
 
+    async def outstanding(self) -> set[Gfid]:
+        """Return the objects that the bricks list as work for a heal. This is cheap enough to poll."""
+        return await self.marked() or set()
+
     @asynccontextmanager
     async def _my_turn(self) -> AsyncIterator[None]:
         await self._turn.acquire()

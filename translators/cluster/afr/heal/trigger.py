@@ -82,7 +82,7 @@ class HealTrigger:
                 self.afr.monitor.probe(child)
             before = marked
             with suppress(OSError):
-                marked = await self.afr.crawler.marked() or set()
+                marked = await self.afr.crawler.outstanding()
             recent = {gfid: at for gfid, at in self._woken.items() if gfid in marked and now - at < AGAIN_SECONDS}
             self._woken = recent
             # An object may be dirty because it is being changed right now. Count only those seen in two polls.
