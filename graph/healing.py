@@ -263,6 +263,7 @@ class Backlog:
     - `damaged`: by replica name, the paths that its file system cannot read.
     - `failure`: why nothing could be counted, or "".
     - `parked`: how many removed objects still take space. They need no heal.
+    - `partial`: how many of the pending objects have no complete, current copy online.
     """
 
     pending: int = 0
@@ -274,6 +275,7 @@ class Backlog:
     damaged: Mapping[str, Sequence[str]] = field(factory=dict)
     failure: str = ""
     parked: int = 0
+    partial: int = 0
 
     @classmethod
     def of(cls, report: HealReport) -> Backlog:

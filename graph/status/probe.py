@@ -24,8 +24,8 @@ from ..translator import State, Translator, implementation_of, is_server
 from ..types import ROOT_LOC, Call
 from ..xdata import STATUS_KEY, SUSPECT_KEY
 from . import diagnosis
-from .problems import FLAGS, STALE_READS, Code, Impact, Problem
-from .text import advice, missed, one_line
+from .problems import FLAGS, STALE_READS, Code, Impact, Problem, Remedy
+from .text import advice, counted, missed, one_line
 from .tree import NodeStatus, node_from_json
 
 
@@ -136,6 +136,8 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
             message = f"cannot count the pending heals of {name}: {backlog.failure}"
             problems[name].append(Problem(Code.UNCHECKED, name, message))
             backlog = None
+        if backlog is not None and backlog.partial:
+            problems[name].append(_only_partial(name, backlog))
         history = probed.history or HealHistory()
         healer, remote = implementation_of(node, Healable), implementation_of(node, Remote)
         if is_up and name in probes and probed.behind is None and remote is not None and remote.server_heals:
@@ -181,6 +183,16 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
         )
         made[node] = with_problems(status, problems[name])
     return made[top]
+
+
+def _only_partial(mirror: str, backlog: Backlog) -> Problem:
+    """Such objects become conflicts, which have their own hints, once all replicas are online."""
+    remedies = (
+        Remedy.run("bring the offline replicas back; to list the objects", "heal", "--info"),
+        Remedy.run("only if those are lost for good, to choose a copy", "resolve", "source=CHILD", path="/PATH"),
+    )
+    fact = f"{mirror} has only partial copies of the newest version of {counted(backlog.partial, 'object')}"
+    return Problem("partial-copies", mirror, fact, () if backlog.conflicts else remedies)
 
 
 def _problems_by_node(nodes: Sequence[Translator], probes: Mapping[str, Probe]) -> Mapping[str, list[Problem]]:

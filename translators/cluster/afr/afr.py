@@ -69,6 +69,7 @@ from .read.readdir import Ask, Compare, JoinedListing, compare_listed
 from .replicas import QUICK_BYTES_MAX
 from .scan import INDEX_AT, INDICES
 from .strict import StrictMirror
+from .strict.admin import StrictAdmin
 from .strict.fops import StrictFops
 from .txn.inode_write import WHOLE, Span, change_attributes, change_counters, dated
 
@@ -100,7 +101,7 @@ class Afr(Assembly):
     """
 
     def implementation(self, protocol: type[Q]) -> Q | None:
-        admin = AfrAdmin(self)
+        admin = StrictAdmin(self) if self.strict_writes else AfrAdmin(self)
         return admin if isinstance(admin, protocol) else super().implementation(protocol)
 
     def features(self, inherited: Features) -> Features:

@@ -45,11 +45,12 @@ from .membership.reconfigure import accept, older_than, require_removable, take_
 from .membership.state import State as MemberState
 from .read.inode_read import settle_inode
 from .reconcile.policy import Policy
-from .replica_set import ReadChoice, ReplicaSet
+from .replica_set import Healer, ReadChoice, ReplicaSet
 from .replicas import Clocks, OfflineLog, OutdatedReplicas, Replicas, UncleanReplicas
 from .scan import JoinedIndices
 from .status import AfrStatus, as_text
 from .strict import StrictMirror
+from .strict.healer import StrictHealer
 from .strict.holds import DIRTY_KEY
 from .txn.dir_write import EntryWriter
 from .txn.eager_lock import OpenTransactions
@@ -109,7 +110,11 @@ class Assembly(ReplicaSet):
         self.monitor = MembershipMonitor(self, self.update_members, self._update_down_reason)
         self.changed = self.monitor.generations.changed
         self.resync_markers = ResyncMarkers(self)
-        self.healer = self.crawler = HealDaemon(self)
+        if self.strict_writes:
+            self.crawler = StrictHealer(self, mirror=self.strict, probe=self.monitor.probe)
+            self.healer = cast(Healer, self.crawler)  # only the default fops call the rest of the protocol
+        else:
+            self.healer = self.crawler = HealDaemon(self)
         self.indices = JoinedIndices(self)
         if self.name in [node.name for node in children_first(self)[:-1] if isinstance(node, ReplicaSet)]:
             raise fail(errno.EINVAL, f"{self.name}: an afr below it has the same name and would share its locks")

@@ -38,7 +38,7 @@ from volgraph.translators.storage.changelog import (
     marked,
 )
 
-from .changelog import Changelog
+from .changelog import ZEROS, Changelog, Update
 from .listing import entries_of, list_entries
 from .quorum import Copy, naming_full_replica
 from .read.inspection import ABSENT
@@ -192,12 +192,30 @@ async def index_of(node: Translator, call: Call, indices: Sequence[str] = INDICE
     for index in indices:
         try:
             where = Gfid((await node.getxattr(call, ROOT_LOC, index)).values[index])
-            gfids |= _gfids_of(await entries_of(node, call, where))
+            gfids |= gfids_of(await entries_of(node, call, where))
         except OSError as error:
             if error.errno in (errno.ENODATA, errno.EOPNOTSUPP, errno.ENOENT, errno.ESTALE):
                 return None
             raise
     return gfids
+
+
+async def drop_from_indices(afr: ReplicaSet, gfid: Gfid, exists: bool) -> None:
+    """Remove an object without changelog counters from the indices.
+
+    - If no child has the object, its index entry is unlinked.
+    - Otherwise an xattrop that adds zeros makes the brick reread the counters and update its index.
+    """
+    for number in sorted(afr.replicas.up - afr.choice.shared):  # shared replicas do not index our counters
+        child, call = afr.children[number], afr.replicas.own_call()
+        with suppress(OSError):
+            if exists:
+                await Update(dict.fromkeys(afr.replicas.keys.asked, ZEROS)).store(child, call, Loc(gfid))
+                continue
+            for index in INDICES:
+                where = Gfid((await child.getxattr(call, ROOT_LOC, index)).values[index])
+                with suppress(FileNotFoundError):
+                    await child.unlink(call, Loc(parent=where, name=gfid.text.encode()))
 
 
 async def blamed_replicas(brick: Translator, call: Call) -> set[str]:
@@ -210,7 +228,7 @@ async def blamed_replicas(brick: Translator, call: Call) -> set[str]:
     return {key.removeprefix(AFR_PREFIX) for key in keys if ".volgraph-" not in key}
 
 
-def _gfids_of(entries: Iterable[Entry]) -> set[Gfid]:
+def gfids_of(entries: Iterable[Entry]) -> set[Gfid]:
     """Return the gfids among the entries of an index. The name of its base file is not a gfid."""
     found: set[Gfid] = set()
     for entry in entries:

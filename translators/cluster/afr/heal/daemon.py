@@ -22,7 +22,6 @@ import attrs
 
 from volgraph.graph import (
     ROOT_GFID,
-    ROOT_LOC,
     Gfid,
     Loc,
     State,
@@ -34,7 +33,7 @@ from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 from volgraph.graph.healing import Conflict, HealCode, HealItem, HealReport, NameChange, NamedPath
 from volgraph.graph.runtime.concurrency import CONCURRENCY, run_concurrently
 
-from ..changelog import ZEROS, Kind, Update
+from ..changelog import Kind
 from ..listing import PARKED_PREFIX
 from ..read.inspection import ABSENT
 from ..read.lookup import lookup
@@ -42,7 +41,7 @@ from ..reconcile.inode import detect_restored_counters, examine_contents, mark_v
 from ..reconcile.policy import Policy
 from ..replicas import QUICK_BYTES_MAX
 from ..report import replica_errors
-from ..scan import INDICES, MISSED, UNDER_CHANGE, GfidLocator, path_of_directory, walk
+from ..scan import MISSED, UNDER_CHANGE, GfidLocator, drop_from_indices, path_of_directory, walk
 from .batch import BATCH_SECONDS, heal_batch
 from .conflict_copies import prune_conflict_copies
 from .context import (
@@ -214,7 +213,7 @@ class HealDaemon(HealService):
         and this does not wait for other heals.
         """
         for gfid in sorted(await self.marked([UNDER_CHANGE]) or ()):
-            with self._faults.as_errors(gfid):
+            with self.faults.as_errors(gfid):
                 await self._heal(gfid, HealSweep())
 
     async def _whole_tree(self, on: Collection[int] | None = None) -> set[Gfid]:
@@ -292,10 +291,10 @@ class HealDaemon(HealService):
             if waits_for_others:
                 await self.afr.fencing.until_unfenced(FENCE_SECONDS)
             if gfid is not None:
-                with self._faults.as_errors(gfid), self.afr.fencing.without_fencing():
+                with self.faults.as_errors(gfid), self.afr.fencing.without_fencing():
                     return await self._heal(gfid, new_run())
             try:
-                with self._faults.as_errors("the volume"), self.afr.fencing.without_fencing():
+                with self.faults.as_errors("the volume"), self.afr.fencing.without_fencing():
                     return await self._heal_everything(new_run, full, pace)
             except OSError as error:
                 self._set_trouble(f"failed: {error.strerror}")
@@ -564,7 +563,7 @@ class HealDaemon(HealService):
         except OSError:
             raise
         except Exception as fault:
-            self._faults.report(fault, "a batch of small files")
+            self.faults.report(fault, "a batch of small files")
             healed, left = [], [gfid for gfid in waiting if gfid not in queue.small]
         queue.alone.update(dict.fromkeys(left))
         self._note_files(healed, run)
@@ -607,7 +606,7 @@ class HealDaemon(HealService):
         except OSError as error:
             result, reason, errors = Result.FAILED, _failure(error), replica_errors(error)
         except Exception as fault:
-            run.fault = self._faults.report(fault, run.path_of(gfid) or gfid)
+            run.fault = self.faults.report(fault, run.path_of(gfid) or gfid)
             result, reason = Result.FAILED, run.fault
         except anyio.get_cancelled_exc_class():  # a short command is exiting; the next heal could not report this
             if came_back := healing.name_changes()[1]:
@@ -638,26 +637,7 @@ class HealDaemon(HealService):
         if has_move_counters(healing):
             run.moved.add(gfid)
         elif result in (Result.GONE, Result.NOTHING) and not run.thorough:
-            await self._drop_from_indices(gfid, result)
-
-    async def _drop_from_indices(self, gfid: Gfid, result: Result) -> None:
-        """Remove an object without changelog counters from the indices.
-
-        - If no child has the object, its index entry is unlinked.
-        - Otherwise an xattrop that adds zeros makes the brick reread the counters and update its index.
-        """
-        for number in sorted(
-            self.afr.replicas.up - self.afr.choice.shared
-        ):  # shared replicas do not index our counters
-            child, call = self.afr.children[number], self.afr.replicas.own_call()
-            with suppress(OSError):
-                if result is Result.NOTHING:
-                    await Update(dict.fromkeys(self.afr.replicas.keys.asked, ZEROS)).store(child, call, Loc(gfid))
-                    continue
-                for index in INDICES:
-                    where = Gfid((await child.getxattr(call, ROOT_LOC, index)).values[index])
-                    with suppress(FileNotFoundError):
-                        await child.unlink(call, Loc(parent=where, name=gfid.text.encode()))
+            await drop_from_indices(self.afr, gfid, exists=result is Result.NOTHING)
 
     async def _log_remarks(self, gfid: Gfid, remarks: Sequence[str], path: bytes | None = None) -> None:
         """Log the remarks of a heal whose report nobody reads, such as a conflict copy that was saved."""
@@ -702,7 +682,7 @@ class HealDaemon(HealService):
         """
         healing = HealContext(self.afr, gfid, self.afr.replicas.own_call())
         try:
-            with self._faults.as_errors(gfid):
+            with self.faults.as_errors(gfid):
                 await healing.inspect()
                 async with healing.holding(Kind.DATA):
                     await healing.inspect()
@@ -756,7 +736,7 @@ class HealDaemon(HealService):
         healing = HealContext(self.afr, edited.gfid, edited.call, Run(suspicious={edited.gfid}))
         healing.followed = True
         # The other copies are already blamed, so the next heal continues after a failure.
-        with suppress(OSError, HealDeferred, SplitBrain), self._faults.as_errors(edited.gfid):
+        with suppress(OSError, HealDeferred, SplitBrain), self.faults.as_errors(edited.gfid):
             await heal_object(healing, ignore)
 
     async def keep_edits(self, gfid: Gfid) -> None:
@@ -786,7 +766,7 @@ class HealDaemon(HealService):
             return
         healing = HealContext(self.afr, gfid, self.afr.replicas.own_call())
         # The copies are already blamed, so the next heal continues after a failure.
-        with suppress(OSError, HealDeferred, SplitBrain), self._faults.as_errors(gfid):
+        with suppress(OSError, HealDeferred, SplitBrain), self.faults.as_errors(gfid):
             await healing.inspect()
             if healing.size <= QUICK_BYTES_MAX:
                 await heal_object(healing, ignore)
@@ -802,7 +782,7 @@ class HealDaemon(HealService):
         while True:
             may_go -= 1
             try:
-                with self._faults.as_errors("an object that a client is waiting for"):
+                with self.faults.as_errors("an object that a client is waiting for"):
                     return await work()
             except (HealDeferred, SplitBrain, OSError) as error:
                 why = error if isinstance(error, OSError) else error.__cause__
@@ -819,7 +799,7 @@ class HealDaemon(HealService):
 
         Unless `compares` is set, this is done only if the configuration has changed.
         """
-        with self._faults.as_errors("the replica counts"):
+        with self.faults.as_errors("the replica counts"):
             await self._apply_replica_counts(report, compares, on_healed, pace)
 
     async def drop_unwanted_copies(self, failed: Sequence[HealItem], compares: bool) -> bool:
@@ -904,7 +884,7 @@ class HealDaemon(HealService):
         Unless `waits` is set, directories that other clients have locked are skipped.
         """
         run = Run()
-        with suppress(OSError), self._faults.as_errors("an object that a client is waiting for"):
+        with suppress(OSError), self.faults.as_errors("an object that a client is waiting for"):
             marked = {*directories, *(await self.marked([UNDER_CHANGE]) or ())}
             await settle_in_doubt(self.afr, run, marked, ignore, waits)
             for gfid, remarks in run.remarks.items():
@@ -962,7 +942,7 @@ class HealDaemon(HealService):
     async def _settle(self, run: Run, directory: Gfid, name: bytes = b"", frees: bool = False) -> bool:
         healing, found = HealContext(self.afr, directory, self.afr.replicas.own_call(), run), list[Gfid]()
         try:
-            with self._faults.as_errors(directory):
+            with self.faults.as_errors(directory):
                 async with healing.locked(Kind.ENTRY, waits=True):
                     settled = await heal_one_entry(healing, name, found.append, frees)
                 if remarks := run.remarks.pop(directory, []):

@@ -122,10 +122,10 @@ class HealService(ABC):
     _running: ReplyFuture[None] | None = field(init=False, default=None)
     _turn: anyio.Lock = field(init=False, factory=anyio.Lock)
     _began: float = field(init=False)
-    _faults: Faults = field(init=False)
+    faults: Faults = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._faults = Faults(self.afr.name)
+        self.faults = Faults(self.afr.name)
         self._began = self.afr.seams.clock.monotonic()
 
     # --- what a healer implements ------------------------------------------------------------------------------------

@@ -11,6 +11,10 @@ Modules, in reading order:
     names          changes to directory entries
     sweep          destroying parked objects
     fops           the fop table
+    survey         what an object needs from the healer
+    healer         heals and scrubs of the volume
+    rebuild        replaced disks, and bricks that have lost power
+    admin          the operator's commands
 """
 
 from __future__ import annotations

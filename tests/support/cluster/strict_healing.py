@@ -1,0 +1,75 @@
+"""A mirror with `strict-writes` on memory bricks, in the states that its healer must repair."""
+
+import errno
+from contextlib import asynccontextmanager
+
+import anyio
+import attrs
+
+import volgraph
+from volgraph.testing import OK, FaultInjector, failing
+from volgraph.translators import Afr, Memory
+from volgraph.translators.storage.memory import MemoryStore
+
+
+@attrs.define
+class StrictVolume:
+    vol: volgraph.Volume
+    afr: Afr
+    links: dict[str, FaultInjector]
+    bricks: dict[str, Memory]
+
+    async def cut(self, names):
+        """Take exactly these replicas offline."""
+        await self.afr.rest()
+        for name, link in self.links.items():
+            if link.reachable == (name in names):
+                link.go_down() if name in names else link.come_up()
+        await anyio.sleep(0.01)
+
+    def refuse(self, name, fop, code=errno.EIO):
+        self.links[name].watch(lambda moment: failing(code) if moment.fop == fop else OK)
+
+    def tree(self, name):
+        return {path: each.content for path, each in self.bricks[name].image().items()}
+
+    async def codes(self):
+        return {str(finding.code) for finding in (await self.vol.health()).findings}
+
+    async def assert_converged(self):
+        assert [self.tree(name) for name in self.bricks] == [self.tree("a")] * len(self.bricks)
+        health = await self.vol.health()
+        assert (health.verdict, health.tree.pending, health.tree.parked) == ("healthy", 0, 0), str(health)
+        await self.afr.rest()
+        assert not await self.afr.crawler.marked()
+
+
+def new_stores(names="abc"):
+    return {name: MemoryStore() for name in names}
+
+
+@asynccontextmanager
+async def strict_volume(stores=None, **options):
+    """Open a volume that heals only on request, unless `self_heal_daemon` is given."""
+    bricks = {name: Memory(f"disk-{name}", store=store) for name, store in (stores or new_stores()).items()}
+    links = {name: FaultInjector(name, [brick]) for name, brick in bricks.items()}
+    afr = Afr("mirror", [*links.values()], **{"strict_writes": True, "self_heal_daemon": False, **options})
+    async with volgraph.open(afr) as vol:
+        yield StrictVolume(vol, afr, links, bricks)
+
+
+async def populate(vol):
+    await vol.makedirs("/d/e")
+    for path in "/f", "/d/g", "/d/e/h":
+        await vol.write_bytes(path, b"old")
+    await vol.symlink("f", "/link")
+
+
+async def change(vol):
+    """Change a populated volume in every way."""
+    await vol.write_bytes("/f", b"newer")
+    await vol.unlink("/d/g")
+    await vol.makedirs("/x/y")
+    await vol.write_bytes("/x/y/z", b"new")
+    await vol.rename("/d/e", "/x/e")
+    await vol.rmdir("/d")

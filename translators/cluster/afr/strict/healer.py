@@ -1,0 +1,371 @@
+"""The healer of `strict-writes`. It finds the objects that need recovery, and reports the results.
+
+It decides nothing about copies: `Recovery` does, under the object's lock. So any number of heals may overlap, in this
+client and in others, and a majority is enough for them.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import nullcontext, suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from volgraph.graph import ROOT_GFID, Gfid, fail
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import DAMAGED
+from volgraph.graph.healing import HealCode, HealItem, HealReport, Resolution
+from volgraph.graph.runtime.concurrency import run_concurrently
+from volgraph.graph.walk import count_entries
+
+from ..heal.conflict_copies import prune_conflict_copies
+from ..heal.history import ScrubCursor, heal_ended
+from ..heal.resync import trust_rebuilt
+from ..heal.service import HealService, OnHealed, ignore
+from ..heal.throttle import OBJECT_BYTES, HealProgress, Throttle
+from ..reconcile.policy import Policy
+from ..replica_set import ReplicaSet
+from ..replicas import QUICK_BYTES_MAX
+from ..report import replica_errors
+from ..scan import GfidLocator, drop_from_indices, walk
+from . import rules
+from .rebuild import flag_unverified, unverified
+from .recovery import Healed, OnlyPartialCopies
+from .survey import Need, Survey, names, survey
+
+if TYPE_CHECKING:
+    from . import StrictMirror
+
+PASSES_MAX = 8
+"""One recovery may enable another, so a heal repeats its search. Busy clients could keep it going forever."""
+GROUP_MAX = 64
+"""The number of objects between two pauses of the throttle."""
+POLL_SECONDS = 2.0
+"""How often a client checks whether another one has finished rebuilding a replica."""
+
+
+@define(eq=False)
+class StrictHealer(HealService):
+    mirror: StrictMirror = field(kw_only=True)
+    probe: Callable[[int], None] = field(kw_only=True)
+    """Rereads the superblock of a replica."""
+    _progresses: list[HealProgress] = field(init=False, factory=list)
+    _is_polling: bool = field(init=False, default=False)
+
+    @property
+    def may_heal(self) -> bool:
+        return rules.is_majority(len(self.afr.replicas.up), len(self.afr.children))
+
+    def wake(self) -> None:
+        super().wake()
+        if self._rebuilding() and not self._is_polling:
+            self._is_polling = True
+            self.afr.tasks.start_daemon(self._poll_rebuilding())
+
+    def _rebuilding(self) -> list[int]:
+        members = self.afr.replicas.members
+        return sorted(members.online & (members.resyncing | members.unclean))
+
+    async def _poll_rebuilding(self) -> None:
+        while self._rebuilding():
+            await self.afr.seams.clock.sleep(POLL_SECONDS)
+            for replica in self._rebuilding():
+                self.probe(replica)
+        self._is_polling = False
+
+    # --- finding work ------------------------------------------------------------------------------------------------
+
+    async def candidates(self, full: bool, on: Collection[int] | None = None) -> set[Gfid]:
+        afr, found = self.afr, await self.marked(on=on)
+        if full or found is None:
+            found = {ROOT_GFID, *(found or ())}
+            async for directory in walk(
+                afr.replicas.children_up, afr.replicas.own_call(), skips=lambda _, error: error.errno in DAMAGED
+            ):
+                found.update(iatt.gfid for iatt in directory.objects)
+        for replica in sorted(afr.unclean.children & afr.replicas.up):
+            found |= await unverified(afr, replica)
+        return found
+
+    async def outstanding(self) -> set[Gfid]:
+        return {*await super().outstanding(), *await self.mirror.sweeper.parked()}
+
+    async def unhealed(self, gfids: Iterable[Gfid]) -> list[Survey]:
+        """Survey objects, and return those that need a heal now or when a replica returns."""
+        found = list[Survey]()
+
+        async def check(gfid: Gfid) -> None:
+            count_entries(1)
+            each = await survey(self.afr, gfid)
+            if each.need is Need.RECOVERY:  # a creation or removal may have been in flight
+                each = await survey(self.afr, gfid)
+            if each.stale or each.need is Need.RECOVERY:
+                found.append(each)
+
+        await run_concurrently(check, sorted(gfids))
+        return sorted(found, key=lambda each: each.gfid)
+
+    async def pending(self, on: Collection[int] | None = None) -> HealReport:
+        return _report(each.as_item(self.afr) for each in await self.unhealed(await self.candidates(False, on)))
+
+    # --- healing -----------------------------------------------------------------------------------------------------
+
+    async def finish_interrupted(self) -> None:
+        """No caller has to wait, since the first access to a dirty object recovers it."""
+        self.wake()
+
+    async def heal(self, gfid: Gfid | None, full: bool, *, pace: Throttle | None = None) -> HealReport:
+        return await self.heal_on_request(gfid, full, None, b"", ignore, pace)
+
+    async def heal_on_request(
+        self, gfid: Gfid | None, full: bool, policy: Policy | None, name: bytes, told: OnHealed, pace: Throttle | None
+    ) -> HealReport:
+        return await self.run(HealRun(self, full, policy, told, pace or Throttle()), None if gfid is None else [gfid])
+
+    async def _heal_in_background(self, listed: float) -> HealReport:
+        # A process that exits in the middle of a large file would leave a partial copy where there was an old one.
+        size_max = QUICK_BYTES_MAX if self._may_exit_soon() else math.inf
+        return await self.run(HealRun(self, is_requested=False, listed=listed, size_max=size_max))
+
+    async def run(self, run: HealRun, scope: Collection[Gfid] | None = None) -> HealReport:
+        """Heal the objects in `scope`, or the volume. Only index heals take turns, as they would do the same work."""
+        async with self._my_turn() if scope is None and not run.verify else nullcontext():
+            self._progresses.append(run.progress)
+            self.heal_progress = run.progress
+            try:
+                with self.faults.as_errors("the volume"):
+                    if not self.may_heal:
+                        raise fail(errno.ENOTCONN, f"{self.afr.name}: quorum is not met")
+                    await (self._heal_volume(run) if scope is None else self._heal_scope(run, scope))
+            except OSError as error:
+                if scope is None and error.errno != errno.ENOTCONN:  # `status` shows an outage anyway
+                    self._set_trouble(f"failed: {error.strerror}")
+                raise
+            finally:
+                self._progresses.remove(run.progress)
+                self.heal_progress = self._progresses[-1] if self._progresses else None
+        report = _report(run.left.values())
+        report.healed, report.unlisted = list(run.healed.values()), run.unlisted
+        if report.healed:
+            self.afr.changed()
+        self._publish(None if scope is None else next(iter(scope), ROOT_GFID), run.verify, report)
+        return report
+
+    async def _heal_scope(self, run: HealRun, scope: Collection[Gfid]) -> None:
+        await run.heal_paths_to(scope)
+        await run.heal_all(scope)
+
+    async def _heal_volume(self, run: HealRun) -> None:
+        afr, members = self.afr, self.afr.replicas.members
+        departures = {replica: members[replica].departures for replica in sorted(members.online)}
+        markers = {replica: members[replica].resync for replica in departures if members[replica].resync}
+
+        def has_stayed(replica: int) -> bool:
+            return members[replica].departures == departures.get(replica)
+
+        await self._drain_indices(run)
+        if run.verify:
+            await run.scrub(await self.candidates(True))
+            await self._drain_indices(run)
+        if run.is_requested:
+            await self._heal_scope(run, [gfid for gfid, item in run.left.items() if item.code is HealCode.BLOCKED])
+        for replica in sorted(members.unclean & members.online):
+            if not await self.unhealed(await unverified(afr, replica)):  # what remains has been removed
+                await flag_unverified(afr, replica)
+                afr.unclean.rebuilt.update(filter(has_stayed, [replica]))
+        await trust_rebuilt(afr)
+        if any(map(run.has_completed, markers)):
+            await run.heal_all(await self.candidates(True) - run.compared)  # no index has to list an absent copy
+            for replica, marker in markers.items():
+                if run.has_completed(replica) and has_stayed(replica) and marker == members[replica].resync:
+                    await afr.resync_markers.end([replica])
+        self._set_trouble("")
+        if run.healed or run.verify:
+            await heal_ended(afr, run.verify and all(map(has_stayed, range(len(members)))), ())
+            await prune_conflict_copies(afr)
+
+    async def _drain_indices(self, run: HealRun) -> None:
+        """Heal what the indices list, and destroy what is parked."""
+        afr = self.afr
+        for _ in range(PASSES_MAX):
+            before, destroyed = (run.repairs, afr.replicas.generation), 0
+            await run.heal_all({*await self.candidates(False), *run.left, *run.suspects}, are_indexed=True)
+            try:
+                destroyed = await self.mirror.sweeper.sweep()
+            except OSError:
+                if not run.left and before[1] == afr.replicas.generation:  # otherwise the cause is known
+                    raise
+            if before == (run.repairs, afr.replicas.generation) and not (destroyed and run.left):
+                break
+
+
+def _report(unhealed: Iterable[HealItem]) -> HealReport:
+    report = HealReport()
+    for item in unhealed:
+        has_failed = any(code != errno.ENOTCONN for _, code in item.errors)
+        (report.split_brain if item.conflicts else report.failed if has_failed else report.pending).append(item)
+    return report
+
+
+@define(eq=False)
+class HealRun:
+    """The settings and results of one heal."""
+
+    healer: StrictHealer
+    verify: bool = False
+    resolution: Resolution | None = None
+    on_healed: OnHealed = ignore
+    pace: Throttle = field(factory=Throttle)
+    is_requested: bool = True
+    """Otherwise, an object that a live client is changing on all replicas is left to that client."""
+    listed: float = math.inf
+    """Further healed objects are only counted, in `unlisted`."""
+    size_max: float = math.inf
+    suspects: Collection[Gfid] = ()
+    """Objects to compare even without `verify`."""
+    healed: dict[Gfid, HealItem] = field(init=False, factory=dict)
+    left: dict[Gfid, HealItem] = field(init=False, factory=dict)
+    unlisted: int = field(init=False, default=0)
+    repairs: int = field(init=False, default=0)
+    compared: set[Gfid] = field(init=False, factory=set)
+    progress: HealProgress = field(init=False)
+    _queued: set[Gfid] = field(init=False, factory=set)
+    _afr: ReplicaSet = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._afr = self.healer.afr
+        self.progress = HealProgress(self._afr.seams.clock, self.pace, waiting=self._queued)
+
+    def has_completed(self, replica: int) -> bool:
+        name = self._afr.replicas.name_of(replica)
+        return not any(name in item.blamed for item in self.left.values())
+
+    async def heal_all(self, gfids: Collection[Gfid], are_indexed: bool = False) -> None:
+        """Heal objects and the placeholders that this creates. Directories go first, as only they add copies."""
+        files = set[Gfid]()
+        while gfids:
+            directories = set[Gfid]()
+            await run_concurrently(partial(self._enqueue, directories, files, are_indexed), sorted(gfids))
+            gfids = await self._recover_all(directories)
+        await self._recover_all(files)
+
+    async def scrub(self, gfids: set[Gfid]) -> None:
+        """Compare objects, starting where an interrupted scrub has stopped."""
+        cursor = ScrubCursor(self._afr, self._afr.replicas.own_call())
+        order = await cursor.in_turn(gfids - self.compared)
+        self._queued.update(order)
+        for start in range(0, len(order), GROUP_MAX):
+            await self.heal_all(group := order[start : start + GROUP_MAX])
+            await cursor.reached(group[-1])
+        await cursor.ended()
+
+    async def heal_paths_to(self, gfids: Collection[Gfid]) -> None:
+        """Compare the ancestors of the objects that a replica lacks. They may be out of scope, or in no index."""
+        afr, locator, ancestors = self._afr, GfidLocator(), dict[Gfid, None]()
+        for gfid in gfids:
+            found, path = await survey(afr, gfid), [gfid]
+            if found.need is Need.RECOVERY and found.copies and afr.replicas.up - found.copies.keys():
+                source = afr.children[min(rules.newest(found.copies))]
+                with suppress(FileNotFoundError):
+                    while path[0] != ROOT_GFID and path[0] not in ancestors and path[0] not in path[1:]:
+                        path.insert(0, (await locator.find(source, afr.replicas.own_call(), path[0])).parent)
+                ancestors |= dict.fromkeys(path[:-1])
+        for directory in ancestors:
+            await self._recover(directory, verify=True)
+
+    def _must_compare(self, gfid: Gfid) -> bool:
+        return (self.verify or gfid in self.suspects) and gfid not in self.compared
+
+    async def _enqueue(self, directories: set[Gfid], files: set[Gfid], is_indexed: bool, gfid: Gfid) -> None:
+        found = await survey(self._afr, gfid)
+        is_due = found.need in (Need.RECOVERY, Need.SOURCE) or (found.need is Need.IN_USE and self.is_requested)
+        is_due |= self._must_compare(gfid) and found.need is not Need.REMOVED
+        if is_due and found.size <= self.size_max:
+            (directories if found.is_dir else files).add(gfid)
+            self._queued.add(gfid)
+            return
+        self._queued.discard(gfid)
+        self.left.pop(gfid, None)
+        if is_due or found.stale:
+            self.left[gfid] = found.as_item(self._afr)
+        elif is_indexed and (found.need is Need.NOTHING or not found.copies):
+            await drop_from_indices(self._afr, gfid, exists=bool(found.copies))
+
+    async def _recover_all(self, gfids: set[Gfid]) -> list[Gfid]:
+        """Recover objects concurrently, and return the new placeholders. No lock is held while the throttle pauses."""
+        order, created = sorted(gfids), list[Gfid]()
+        step = GROUP_MAX if self.pace.rate == math.inf else 1
+
+        async def recover(gfid: Gfid) -> None:
+            created.extend(await self._recover(gfid, self._must_compare(gfid), self.resolution))
+            self._queued.discard(gfid)
+            self.progress.is_done(gfid, succeeded=gfid not in self.left)
+
+        for start in range(0, len(order), step):
+            await self.pace.rest(self._afr)
+            await run_concurrently(recover, order[start : start + step])
+        return created
+
+    async def _recover(self, gfid: Gfid, verify: bool, resolution: Resolution | None = None) -> Sequence[Gfid]:
+        """Recover one object and record the result. Return the new placeholders."""
+        afr, before = self._afr, await survey(self._afr, gfid)
+        self.left.pop(gfid, None)
+        try:
+            with self.healer.faults.as_errors(gfid):
+                chosen = _chosen(afr, before, resolution)
+                healed = await self.healer.mirror.recovery.heal(gfid, verify, chosen)
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                self.left[gfid] = _failed((await survey(afr, gfid)).as_item(afr), error)
+            return ()
+        self.pace.account_bytes(max(before.size, OBJECT_BYTES))
+        if verify and not healed.stale & afr.replicas.up:
+            self.compared.add(gfid)
+        if healed.stale & (afr.replicas.up | before.stale) or (healed.stale and healed.source is not None):
+            self.left[gfid] = _incomplete(afr, gfid, healed)
+        if healed.source is not None and not healed.stale & afr.replicas.up:
+            self._note_healed(gfid, healed.source, healed.sinks | before.stale - healed.stale - {healed.source})
+        return healed.created
+
+    def _note_healed(self, gfid: Gfid, source: int, sinks: Collection[int]) -> None:
+        item = HealItem(gfid, names(self._afr, sinks), names(self._afr, [source]))
+        self.repairs += 1
+        if len(self.healed) >= self.listed:
+            self.unlisted += 1
+        elif self.healed.setdefault(gfid, item) is item:
+            self.on_healed(item)
+
+
+def _chosen(afr: ReplicaSet, found: Survey, resolution: Resolution | None) -> int | None:
+    """Return the operator's source, if one is needed. No rule applies, as a partial copy has any size and mtime."""
+    if resolution is None or found.need is not Need.SOURCE:
+        return None
+    if resolution.source not in (choices := names(afr, found.copies)):
+        raise OSError(errno.EINVAL, f"choose a copy with source={' or source='.join(choices)}")
+    return afr.replicas.names.index(resolution.source)
+
+
+def _failed(item: HealItem, error: OSError) -> HealItem:
+    if not isinstance(error, OnlyPartialCopies):
+        item.reason, item.errors, item.conflicts = str(error.strerror), replica_errors(error), ()
+    elif error.gfid != item.gfid:
+        item.reason, item.code, item.conflicts = "another directory must be healed first", HealCode.BLOCKED, ()
+    return item
+
+
+def _incomplete(afr: ReplicaSet, gfid: Gfid, healed: Healed) -> HealItem:
+    """Describe why a recovery has not reached all replicas."""
+    item = HealItem(gfid, names(afr, healed.stale), names(afr, afr.replicas.up - healed.stale))
+    errors = {afr.replicas.name_of(replica): error for replica, error in sorted(healed.errors.items())}
+    item.errors = tuple((name, error.errno or errno.EIO) for name, error in errors.items())
+    item.damaged = tuple(name for name, code in item.errors if code in DAMAGED)
+    if errors:
+        item.reason = "; ".join(f"{name}: {error.strerror}" for name, error in errors.items())
+        item.code = HealCode.DAMAGED if item.damaged else HealCode.NONE
+    elif healed.stale & afr.replicas.up:
+        item.reason, item.code = "its directory must be healed first", HealCode.BLOCKED
+    else:
+        item.reason = f"waiting for {' and '.join(item.blamed)}"
+    return item

@@ -1,0 +1,102 @@
+"""What an object needs from the healer, judged without a lock. Only reports and scheduling rely on it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from enum import Enum, auto
+
+from volgraph.graph import Gfid, Iatt, Loc
+from volgraph.graph._attrs import frozen
+from volgraph.graph.healing import Conflict, HealItem
+from volgraph.translators.storage.base import DOMAIN_PREFIX
+
+from ..changelog import unpacked
+from ..read.inspection import ABSENT
+from ..replica_set import ReplicaSet
+from . import rules
+from .holds import DOMAIN, ask_each, copies_in, inspecting, seen_in
+
+LOCKS_KEY = DOMAIN_PREFIX + DOMAIN
+ONLY_PARTIAL = "only partial copies of its newest version remain"
+
+
+class Need(Enum):
+    REMOVED = auto()
+    """No online replica has a name for it."""
+    NOTHING = auto()
+    IN_USE = auto()
+    """A live client is changing it on all online replicas."""
+    RECOVERY = auto()
+    SOURCE = auto()
+    """All online copies of the highest term are partial."""
+
+
+@frozen
+class Survey:
+    gfid: Gfid
+    need: Need
+    copies: rules.Copies
+    """The dirty flag of a locked copy is ignored, since its client is alive."""
+    iatts: Mapping[int, Iatt]
+    stale: frozenset[int] = frozenset()
+    """The replicas, online or not, that are known to have missed something."""
+
+    @property
+    def is_dir(self) -> bool:
+        return any(iatt.is_dir for iatt in self.iatts.values())
+
+    @property
+    def size(self) -> int:
+        return max((iatt.size for iatt in self.iatts.values()), default=0)
+
+    def as_item(self, afr: ReplicaSet) -> HealItem:
+        """Describe an unhealed object. It is a conflict only if no offline replica can have a complete copy."""
+        item = HealItem(self.gfid, names(afr, self.stale), names(afr, rules.sources(self.copies) - self.stale))
+        absent = offline(afr)
+        if self.need is Need.SOURCE and absent:
+            item.reason = f"{ONLY_PARTIAL} without {' and '.join(names(afr, absent))}"
+        elif self.need is Need.SOURCE:
+            versions = {afr.replicas.name_of(replica): iatt for replica, iatt in self.iatts.items()}
+            partial = names(afr, [replica for replica, copy in self.copies.items() if copy.record.partial])
+            item.reason = f"{ONLY_PARTIAL}; it is incomplete on {' and '.join(partial)}"
+            item.conflicts = (Conflict.between(item.reason, versions),)
+        elif self.stale & absent:
+            item.reason = f"waiting for {' and '.join(names(afr, self.stale & absent))}"
+        return item
+
+
+def names(afr: ReplicaSet, replicas: Collection[int]) -> tuple[str, ...]:
+    return tuple(map(afr.replicas.name_of, sorted(replicas)))
+
+
+def offline(afr: ReplicaSet) -> frozenset[int]:
+    return frozenset(range(len(afr.children))) - afr.replicas.up
+
+
+async def survey(afr: ReplicaSet, gfid: Gfid) -> Survey:
+    """Look an object up on the online replicas. This recalls no eager lock."""
+    keys, online = afr.replicas.keys, frozenset(afr.replicas.up)
+    call = inspecting(afr, afr.replicas.own_call().with_xdata({LOCKS_KEY: 0}))
+    outcomes = await ask_each(afr, online, lambda each: afr.children[each].lookup(call, Loc(gfid)))
+    seen = seen_in(afr, outcomes, gfid)
+    copies, iatts = copies_in(seen), {replica: each.iatt for replica, each in seen.items()}
+    all_replied = online and all(each.ok or each.errno in ABSENT for each in outcomes.values())
+    if all_replied and all(each.state.parked for each in seen.values()):
+        return Survey(gfid, Need.REMOVED, copies, iatts)
+    in_use = {
+        replica: copy._replace(dirty=False, record=copy.record._replace(intent=None))
+        for replica, copy in copies.items()
+        if copy.dirty and seen[replica].xdata.get(LOCKS_KEY)
+    }
+    copies = {**copies, **in_use}
+    complete = {replica for replica, copy in rules.newest(copies).items() if not copy.record.partial}
+    stale = online - complete
+    for replica in complete:
+        stale |= {other for other, key in enumerate(keys.pending) if any(unpacked(seen[replica].xdata.get(key)))}
+    if copies and not complete:
+        need = Need.SOURCE
+    elif not online or rules.current(copies) != online or (stale & online and not in_use):
+        need = Need.RECOVERY
+    else:
+        need, stale = Need.IN_USE if in_use else Need.NOTHING, stale - online
+    return Survey(gfid, need, copies, iatts, stale)
