@@ -1,7 +1,7 @@
 """A mirror with `strict-writes` on memory bricks, in the states that its healer must repair."""
 
 import errno
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import anyio
 import attrs
@@ -53,7 +53,11 @@ async def strict_volume(stores=None, **options):
     """Open a volume that heals only on request, unless `self_heal_daemon` is given."""
     bricks = {name: Memory(f"disk-{name}", store=store) for name, store in (stores or new_stores()).items()}
     links = {name: FaultInjector(name, [brick]) for name, brick in bricks.items()}
-    afr = Afr("mirror", [*links.values()], **{"strict_writes": True, "self_heal_daemon": False, **options})
+    afr = Afr(
+        "mirror",
+        [*links.values()],
+        **{"strict_writes": True, "self_heal_daemon": False, "read_subvolume": "a", **options},
+    )
     async with volgraph.open(afr) as vol:
         yield StrictVolume(vol, afr, links, bricks)
 
@@ -73,3 +77,17 @@ async def change(vol):
     await vol.write_bytes("/x/y/z", b"new")
     await vol.rename("/d/e", "/x/e")
     await vol.rmdir("/d")
+
+
+async def leave_only_partial_copies(s):
+    """Make a the only complete copy of /f in the newest term. That on b is partial, and c has an older one."""
+    await s.vol.write_bytes("/f", b"old")
+    await s.cut("c")
+    await s.vol.write_bytes("/f", b"acknowledged")
+    s.refuse("b", "writev")
+    async with await s.vol.open("/f", "r+b") as file:
+        with suppress(OSError):
+            await file.write(b"interrupted!")
+            await file.close()
+    await s.vol.heal()
+    s.links["b"].watch(None)

@@ -13,7 +13,7 @@ import errno
 import os
 import stat
 import time
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 
 from volgraph.graph import ROOT_LOC, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, fail
@@ -250,16 +250,17 @@ async def _copied(healing: HealContext, child: int, parent: Loc, iatt: Iatt, new
         raise
 
 
-async def _free_name(healing: HealContext, child: int, at: Loc) -> bytes:
-    """Return an unused conflict name, and add it to the list that `status` checks.
-
-    The form is `name.conflict-b-2025-12-31.jpg`, with -2, -3 and so on after the date if an online replica has that
-    name.
-    """
-    day = time.strftime("%Y-%m-%d", time.gmtime(healing.afr.seams.clock.time_ns() // 10**9))
-    copy = healing.name(child).replace("/", "-")[:64]
+def conflict_names(afr: ReplicaSet, replica: str, name: bytes) -> Iterator[bytes]:
+    """Yield the names to try: `name.conflict-b-2025-12-31.jpg`, and then with -2, -3 and so on after the date."""
+    day = time.strftime("%Y-%m-%d", time.gmtime(afr.seams.clock.time_ns() // 10**9))
+    tag = f".conflict-{replica.replace('/', '-')[:64]}-{day}"
     for number in range(1, 1000):
-        name = version_of(at.name, f".conflict-{copy}-{day}{'' if number == 1 else f'-{number}'}")
+        yield version_of(name, tag if number == 1 else f"{tag}-{number}")
+
+
+async def _free_name(healing: HealContext, child: int, at: Loc) -> bytes:
+    """Return a conflict name that no online replica has, and add it to the list that `status` checks."""
+    for name in conflict_names(healing.afr, healing.name(child), at.name):
         if not await _is_taken(healing, Loc(parent=at.parent, name=name)):
             await record_conflict_copies(healing.afr, at.parent, [name])
             return name

@@ -32,11 +32,12 @@ async def heal_ended(afr: ReplicaSet, compared: bool, undecided: Collection[Gfid
     await _store(afr, History(now, now, tuple(undecided)) if compared else attrs.evolve(before, healed_at=now))
 
 
-async def note_undecided(afr: ReplicaSet, found: Collection[Gfid]) -> None:
-    """Add the conflicts left by a heal that did not compare everything."""
+async def note_undecided(afr: ReplicaSet, found: Collection[Gfid], resolved: Collection[Gfid] = ()) -> None:
+    """Add the conflicts left by a heal that did not compare everything, and drop the `resolved` ones."""
     before = await history_of(afr)
-    if new := sorted(set(found).difference(before.undecided)):
-        await _store(afr, attrs.evolve(before, undecided=(*new, *before.undecided)))
+    kept = [gfid for gfid in before.undecided if gfid not in resolved]
+    if (undecided := (*sorted(set(found).difference(kept)), *kept)) != before.undecided:
+        await _store(afr, attrs.evolve(before, undecided=undecided))
 
 
 async def _store(afr: ReplicaSet, history: History) -> None:

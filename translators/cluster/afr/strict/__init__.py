@@ -13,6 +13,7 @@ Modules, in reading order:
     fops           the fop table
     survey         what an object needs from the healer
     healer         heals and scrubs of the volume
+    conflicts      choosing a source where terms do not decide
     rebuild        replaced disks, and bricks that have lost power
     admin          the operator's commands
 """

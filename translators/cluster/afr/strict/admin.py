@@ -16,11 +16,12 @@ from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.walk import fill_paths
 
 from ..admin import AfrAdmin
+from ..heal.history import history_of
 from ..heal.pending import BLOCK_BYTES, LOOKED_AT_MAX
 from ..heal.throttle import ScrubThrottle
 from . import rules
 from .healer import HealRun, StrictHealer
-from .survey import Need, names, offline
+from .survey import Need, names
 
 
 class StrictAdmin(AfrAdmin):
@@ -35,7 +36,7 @@ class StrictAdmin(AfrAdmin):
         await afr.monitor.quiet()
         await afr.rest()
         run = HealRun(healer, request.verify, request.resolve, lambda item: request.progress(HealReport([item])))
-        run.pace.rate, run.suspects = request.rate, {*request.conflicts, *request.unfinished}
+        run.pace.rate, run.suspects = request.rate, request.unfinished
         since_accept, healer.after_accept = healer.after_accept or (), None
         with afr.walks.counting():
             report = await healer.run(run, None if request.scope is None else await self._objects_in(request.scope))
@@ -59,8 +60,9 @@ class StrictAdmin(AfrAdmin):
             return Backlog(progress.total - progress.done, parked=len(parked))
         removed = {gfid for gfid, entries in parked.items() if entries.keys() >= afr.replicas.up}
         candidates = sorted(await healer.candidates(False) - removed)
-        found, scale = await healer.unhealed(candidates[:LOOKED_AT_MAX]), max(1, len(candidates) / LOOKED_AT_MAX)
-        healable = [each for each in found if each.need is not Need.SOURCE or offline(afr)]
+        found = await healer.unhealed(candidates[:LOOKED_AT_MAX], (await history_of(afr)).undecided)
+        scale = max(1, len(candidates) / LOOKED_AT_MAX)
+        healable = [each for each in found if not each.as_item(afr).conflicts]
         missed, lacks = Counter[str](), Counter[str]()
         for each in healable:
             blocks = {replica: iatt.blocks for replica, iatt in each.iatts.items() if iatt.is_file}

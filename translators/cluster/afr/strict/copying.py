@@ -6,7 +6,7 @@ import errno
 import logging
 import stat as mode_bits
 from collections.abc import AsyncGenerator, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from itertools import pairwise
 from typing import NamedTuple
@@ -26,7 +26,7 @@ from ..journal import journal_from_above
 from ..listing import list_directory
 from ..read.inspection import ABSENT
 from . import rules
-from .holds import DIRTY_KEY, ONE, Hold
+from .holds import DIRTY_KEY, ONE, Hold, QuorumLost
 from .rules import Action, Record
 from .transaction import Transaction
 
@@ -80,6 +80,16 @@ async def add_placeholders(hold: Hold) -> None:
         hold.keep_dirty(replica)
 
 
+async def equal_members(transaction: Transaction, hold: Hold) -> list[frozenset[int]]:
+    """Compare the current copies in full, and return the groups of equal ones. An unreadable copy leaves the hold."""
+    groups = list[frozenset[int]]()
+    while left := sorted(hold.members.difference(*groups)):
+        copier = Copier(transaction, hold, left[0])
+        with suppress(QuorumLost):
+            groups.append(frozenset([each for each in left if each == copier.source or await copier.is_equal(each)]))
+    return groups
+
+
 class Copier:
     """Makes copies of one object equal to that on `source`. A replica that fails leaves the hold."""
 
@@ -87,7 +97,6 @@ class Copier:
         self._transaction, self._hold, self.source = transaction, hold, source
         self._call, self._fd = hold.call, Fd(hold.gfid)
         self._images: dict[int, Image] = {}
-        self.bytes = 0
         self.created: list[Gfid] = []
         """The placeholders that were created for entries."""
 
@@ -154,7 +163,6 @@ class Copier:
         data = bytes(await hold.ask(self.source, lambda node: read_in_full(node, call, fd, BLOCK_BYTES, offset)))
         if not is_hole or data != bytes(len(data)):
             written = await hold.ask(sink, lambda node: node.writev(call, fd, data, offset))
-            self.bytes += written.count
             if written.count < len(data):
                 hold.drop(sink, fail(errno.ENOSPC))
                 raise hold.lost()

@@ -21,7 +21,7 @@ from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.walk import count_entries
 
 from ..heal.conflict_copies import prune_conflict_copies
-from ..heal.history import ScrubCursor, heal_ended
+from ..heal.history import ScrubCursor, heal_ended, history_of, note_undecided
 from ..heal.resync import trust_rebuilt
 from ..heal.service import HealService, OnHealed, ignore
 from ..heal.throttle import OBJECT_BYTES, HealProgress, Throttle
@@ -31,8 +31,9 @@ from ..replicas import QUICK_BYTES_MAX
 from ..report import replica_errors
 from ..scan import GfidLocator, drop_from_indices, walk
 from . import rules
+from .conflicts import choose_source
 from .rebuild import flag_unverified, unverified
-from .recovery import Healed, OnlyPartialCopies
+from .recovery import CopiesDiffer, Healed, OnlyPartialCopies
 from .survey import Need, Survey, names, survey
 
 if TYPE_CHECKING:
@@ -92,7 +93,7 @@ class StrictHealer(HealService):
     async def outstanding(self) -> set[Gfid]:
         return {*await super().outstanding(), *await self.mirror.sweeper.parked()}
 
-    async def unhealed(self, gfids: Iterable[Gfid]) -> list[Survey]:
+    async def unhealed(self, gfids: Iterable[Gfid], undecided: Collection[Gfid] = ()) -> list[Survey]:
         """Survey objects, and return those that need a heal now or when a replica returns."""
         found = list[Survey]()
 
@@ -101,14 +102,17 @@ class StrictHealer(HealService):
             each = await survey(self.afr, gfid)
             if each.need is Need.RECOVERY:  # a creation or removal may have been in flight
                 each = await survey(self.afr, gfid)
-            if each.stale or each.need is Need.RECOVERY:
+            if gfid in undecided:
+                each = each.undecided()
+            if each.stale or each.need in (Need.RECOVERY, Need.DECISION):
                 found.append(each)
 
-        await run_concurrently(check, sorted(gfids))
+        await run_concurrently(check, sorted({*gfids, *undecided}))
         return sorted(found, key=lambda each: each.gfid)
 
     async def pending(self, on: Collection[int] | None = None) -> HealReport:
-        return _report(each.as_item(self.afr) for each in await self.unhealed(await self.candidates(False, on)))
+        found = await self.unhealed(await self.candidates(False, on), (await history_of(self.afr)).undecided)
+        return _report(each.as_item(self.afr) for each in found)
 
     # --- healing -----------------------------------------------------------------------------------------------------
 
@@ -138,7 +142,11 @@ class StrictHealer(HealService):
                 with self.faults.as_errors("the volume"):
                     if not self.may_heal:
                         raise fail(errno.ENOTCONN, f"{self.afr.name}: quorum is not met")
+                    if run.is_requested:
+                        run.suspects = {*run.suspects, *(await history_of(self.afr)).undecided}
                     await (self._heal_volume(run) if scope is None else self._heal_scope(run, scope))
+                    if run.is_requested:
+                        await note_undecided(self.afr, run.undecided - run.compared, resolved=run.compared)
             except OSError as error:
                 if scope is None and error.errno != errno.ENOTCONN:  # `status` shows an outage anyway
                     self._set_trouble(f"failed: {error.strerror}")
@@ -183,7 +191,9 @@ class StrictHealer(HealService):
                     await afr.resync_markers.end([replica])
         self._set_trouble("")
         if run.healed or run.verify:
-            await heal_ended(afr, run.verify and all(map(has_stayed, range(len(members)))), ())
+            await heal_ended(
+                afr, run.verify and all(map(has_stayed, range(len(members)))), run.undecided - run.compared
+            )
             await prune_conflict_copies(afr)
 
     async def _drain_indices(self, run: HealRun) -> None:
@@ -230,6 +240,8 @@ class HealRun:
     unlisted: int = field(init=False, default=0)
     repairs: int = field(init=False, default=0)
     compared: set[Gfid] = field(init=False, factory=set)
+    undecided: set[Gfid] = field(init=False, factory=set)
+    """The objects for which a comparison has left a `Need.DECISION`."""
     progress: HealProgress = field(init=False)
     _queued: set[Gfid] = field(init=False, factory=set)
     _afr: ReplicaSet = field(init=False)
@@ -314,8 +326,11 @@ class HealRun:
         self.left.pop(gfid, None)
         try:
             with self.healer.faults.as_errors(gfid):
-                chosen = _chosen(afr, before, resolution)
-                healed = await self.healer.mirror.recovery.heal(gfid, verify, chosen)
+                healed = await self._heal(gfid, verify, resolution)
+        except CopiesDiffer:
+            self.undecided.add(gfid)
+            self.left[gfid] = before.undecided().as_item(afr)
+            return ()
         except OSError as error:
             if error.errno != errno.ESTALE:
                 self.left[gfid] = _failed((await survey(afr, gfid)).as_item(afr), error)
@@ -329,6 +344,19 @@ class HealRun:
             self._note_healed(gfid, healed.source, healed.sinks | before.stale - healed.stale - {healed.source})
         return healed.created
 
+    async def _heal(self, gfid: Gfid, verify: bool, resolution: Resolution | None) -> Healed:
+        recovery = self.healer.mirror.recovery
+        try:
+            return await recovery.heal(gfid, verify)
+        except (OnlyPartialCopies, CopiesDiffer) as error:
+            found = await survey(self._afr, gfid)
+            if isinstance(error, OnlyPartialCopies) and (error.gfid != gfid or found.need is not Need.SOURCE):
+                raise
+            groups = error.groups if isinstance(error, CopiesDiffer) else [frozenset([each]) for each in found.copies]
+            if (chosen := await choose_source(self._afr, found, groups, resolution)) is None:
+                raise
+        return await recovery.heal(gfid, verify, chosen)
+
     def _note_healed(self, gfid: Gfid, source: int, sinks: Collection[int]) -> None:
         item = HealItem(gfid, names(self._afr, sinks), names(self._afr, [source]))
         self.repairs += 1
@@ -336,15 +364,6 @@ class HealRun:
             self.unlisted += 1
         elif self.healed.setdefault(gfid, item) is item:
             self.on_healed(item)
-
-
-def _chosen(afr: ReplicaSet, found: Survey, resolution: Resolution | None) -> int | None:
-    """Return the operator's source, if one is needed. No rule applies, as a partial copy has any size and mtime."""
-    if resolution is None or found.need is not Need.SOURCE:
-        return None
-    if resolution.source not in (choices := names(afr, found.copies)):
-        raise OSError(errno.EINVAL, f"choose a copy with source={' or source='.join(choices)}")
-    return afr.replicas.names.index(resolution.source)
 
 
 def _failed(item: HealItem, error: OSError) -> HealItem:

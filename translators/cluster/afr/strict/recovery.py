@@ -21,7 +21,7 @@ from volgraph.translators.common.parking import Request
 from ..replica_set import ReplicaSet
 from ..scan import INDICES
 from . import rules
-from .copying import Copier, add_placeholders, find
+from .copying import Copier, add_placeholders, equal_members, find
 from .holds import Hold, QuorumLost, Seen, abandoning
 from .rules import Action, Intent
 from .transaction import Claim, Holds, Transaction, common_members
@@ -36,6 +36,14 @@ class OnlyPartialCopies(ReplicasDiffer):
     def __init__(self, gfid: Gfid) -> None:
         super().__init__(gfid.text, "the only complete copy is on a replica that is offline")
         self.gfid = gfid
+
+
+class CopiesDiffer(ReplicasDiffer):
+    """Clean copies of one term differ. Each of the `groups` has equal ones."""
+
+    def __init__(self, gfid: Gfid, groups: Sequence[frozenset[int]]) -> None:
+        super().__init__(gfid.text, "a copy was changed outside the volume")
+        self.groups = groups
 
 
 class StaleParent(Exception):
@@ -57,7 +65,6 @@ class Healed:
     stale: frozenset[int] = frozenset()
     """The replicas that still have no current copy."""
     errors: Mapping[int, OSError] = field(factory=dict)
-    bytes: int = 0
     created: Sequence[Gfid] = ()
     """The entries for which placeholders were created."""
 
@@ -113,7 +120,7 @@ class Recovery:
     async def heal(self, gfid: Gfid, verify: bool = False, chosen: int | None = None) -> Healed:
         """Bring all online copies of an object into one term. Raise ESTALE if it has been removed.
 
-        `verify` also compares clean copies. `chosen` is the source to use if there are `OnlyPartialCopies`.
+        `verify` also compares clean copies. `chosen` is the source in case of `OnlyPartialCopies` or `CopiesDiffer`.
         """
 
         async def operation(transaction: Transaction) -> Healed:
@@ -122,8 +129,12 @@ class Recovery:
             kind = max((seen.iatt.kind for seen in hold.seen.values()), default=0)
             with suppress(StaleParent):
                 await self._require_existing(transaction, hold, by_name=False)
-                if verify or hold.members != (hold.live if hold.is_dir else hold.seen.keys()):
-                    healed = await self._recover(transaction, hold, True, verify, chosen)
+                if verify and len(groups := await equal_members(transaction, hold)) > 1:
+                    if chosen not in hold.members:
+                        raise CopiesDiffer(gfid, groups)
+                    hold.members &= next(group for group in groups if chosen in group)
+                if hold.members != (hold.live if hold.is_dir else hold.seen.keys()):
+                    healed = await self._recover(transaction, hold, True, chosen)
             healed.kind, healed.errors = kind, hold.errors
             healed.stale = frozenset(range(hold.replicas)) - hold.members
             return healed
@@ -206,7 +217,7 @@ class Recovery:
     # --- recovering ---------------------------------------------------------------------------------------------------
 
     async def _recover(
-        self, transaction: Transaction, hold: Hold, everywhere: bool, verify: bool = False, chosen: int | None = None
+        self, transaction: Transaction, hold: Hold, everywhere: bool, chosen: int | None = None
     ) -> Healed:
         """Recover an object, or both directories of its open intent."""
         transaction.require()
@@ -218,13 +229,13 @@ class Recovery:
                 each.require_quorum(each.live)
             if all(rules.shared_intent(each.copies) == intent for each in both):
                 return (await self._finish_move(transaction, intent, chosen))[hold.gfid]
-        return await self._equalize(transaction, hold, None, everywhere, verify, chosen)
+        return await self._equalize(transaction, hold, None, everywhere, chosen)
 
     async def _finish_move(self, transaction: Transaction, intent: Intent, chosen: int | None) -> dict[Gfid, Healed]:
         """The new directory decides whether the move has happened. Both keep the intent until both are recovered."""
         both = [transaction[intent.new_parent], transaction[intent.old_parent]]
         with abandoning(both):
-            healed = {hold.gfid: await self._equalize(transaction, hold, intent, True, False, chosen) for hold in both}
+            healed = {hold.gfid: await self._equalize(transaction, hold, intent, True, chosen) for hold in both}
             await store_intent(transaction, both, None)
         return healed
 
@@ -234,7 +245,6 @@ class Recovery:
         hold: Hold,
         intent: Intent | None,
         everywhere: bool,
-        verify: bool,
         chosen: int | None,
     ) -> Healed:
         """Begin a term with equal copies. Unless `everywhere`, stale ones are left out if a majority remains."""
@@ -247,7 +257,7 @@ class Recovery:
         copier = Copier(transaction, hold, self._choose_source(transaction, hold, chosen))
         if intent is not None and hold.gfid == intent.old_parent:
             await self._correct_old_entry(transaction, copier, intent)
-        trusted = hold.members if copier.source in hold.members and not verify else {copier.source}
+        trusted = hold.members if copier.source in hold.members else {copier.source}
         equal, sinks = set[int](), set[int]()
         for replica in sorted(participants - trusted):
             with suppress(QuorumLost):
@@ -273,7 +283,7 @@ class Recovery:
         hold.size = None
         await hold.begin_term(participants, intent, sinks, before_step)
         self._afr.changed()
-        return Healed(0, copier.source, frozenset(sinks & hold.members), bytes=copier.bytes, created=copier.created)
+        return Healed(0, copier.source, frozenset(sinks & hold.members), created=copier.created)
 
     def _choose_source(self, transaction: Transaction, hold: Hold, chosen: int | None) -> int:
         sources = rules.sources(hold.copies)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from enum import Enum, auto
 
+import attrs
+
 from volgraph.graph import Gfid, Iatt, Loc
 from volgraph.graph._attrs import frozen
 from volgraph.graph.healing import Conflict, HealItem
@@ -29,6 +31,8 @@ class Need(Enum):
     RECOVERY = auto()
     SOURCE = auto()
     """All online copies of the highest term are partial."""
+    DECISION = auto()
+    """A scrub has found that its clean copies differ, and no version has the most copies."""
 
 
 @frozen
@@ -49,19 +53,29 @@ class Survey:
     def size(self) -> int:
         return max((iatt.size for iatt in self.iatts.values()), default=0)
 
+    def undecided(self) -> Survey:
+        """Apply a scrub's finding, unless the object has been removed or needs a source since."""
+        return self if self.need in (Need.REMOVED, Need.SOURCE) else attrs.evolve(self, need=Need.DECISION)
+
     def as_item(self, afr: ReplicaSet) -> HealItem:
         """Describe an unhealed object. It is a conflict only if no offline replica can have a complete copy."""
         item = HealItem(self.gfid, names(afr, self.stale), names(afr, rules.sources(self.copies) - self.stale))
-        absent = offline(afr)
+        absent, choices = offline(afr), frozenset[int]()
         if self.need is Need.SOURCE and absent:
             item.reason = f"{ONLY_PARTIAL} without {' and '.join(names(afr, absent))}"
         elif self.need is Need.SOURCE:
-            versions = {afr.replicas.name_of(replica): iatt for replica, iatt in self.iatts.items()}
             partial = names(afr, [replica for replica, copy in self.copies.items() if copy.record.partial])
-            item.reason = f"{ONLY_PARTIAL}; it is incomplete on {' and '.join(partial)}"
-            item.conflicts = (Conflict.between(item.reason, versions),)
+            item.reason, choices = (
+                f"{ONLY_PARTIAL}; it is incomplete on {' and '.join(partial)}",
+                frozenset(self.copies),
+            )
+        elif self.need is Need.DECISION:
+            item.reason, choices = "the copies differ: one was changed outside the volume", rules.sources(self.copies)
         elif self.stale & absent:
             item.reason = f"waiting for {' and '.join(names(afr, self.stale & absent))}"
+        if choices:
+            versions = {afr.replicas.name_of(replica): self.iatts[replica] for replica in sorted(choices)}
+            item.conflicts = (Conflict.between(item.reason, versions),)
         return item
 
 

@@ -1,0 +1,91 @@
+"""The choice of a source where terms do not decide, and the saving of the copies that lose.
+
+That takes a fault outside the protocol. Either the last complete copy was lost with its disk, or a scrub finds that
+clean copies differ, after bit rot or an out-of-band edit.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import stat
+from collections.abc import Sequence
+from contextlib import suppress
+
+from volgraph.graph import Fd, Iatt, Loc, NewAttributes, fail
+from volgraph.graph.healing import Resolution
+from volgraph.graph.sparse import copy_sparse
+
+from ..heal.compare import compare_bytes
+from ..heal.conflict_copies import conflict_names, record_conflict_copies
+from ..listing import list_directory
+from ..replica_set import ReplicaSet
+from ..scan import GfidLocator, find_on
+from .survey import Survey, names
+
+log = logging.getLogger("volgraph.afr")
+
+
+async def choose_source(
+    afr: ReplicaSet, found: Survey, groups: Sequence[frozenset[int]], resolution: Resolution | None
+) -> int | None:
+    """Choose among groups of equal copies, and save the others. Return None if the operator has to decide.
+
+    Without a named source, the largest group wins. No other rule applies, as a partial copy has any size and mtime.
+    """
+    choices = {afr.replicas.name_of(replica): group for group in groups for replica in group}
+    winners, *others = sorted(groups, key=len, reverse=True)
+    is_outvoted = bool(others) and len(winners) > len(others[0])
+    if resolution is not None and resolution.source in choices:
+        winners, why = choices[resolution.source], "the operator has chosen it"
+    elif is_outvoted:
+        why, resolution = "most copies agree with it", None
+    elif resolution is None:
+        return None
+    else:
+        raise OSError(errno.EINVAL, f"choose a copy with source={' or source='.join(sorted(choices))}")
+    source = min(winners)
+    for loser in [] if resolution and resolution.discard else [min(each) for each in groups if each != winners]:
+        if not found.iatts.keys() >= {source, loser}:
+            raise fail(errno.ENOTCONN, found.gfid)
+        pair = {each: found.iatts[each] for each in (source, loser)}
+        if found.is_dir and resolution is not None:
+            await _require_no_other_entries(afr, found, source, loser)
+        has_data = pair[loser].is_file and pair[loser].size
+        if has_data and not (await compare_bytes(afr, afr.replicas.own_call(), pair)).alike:
+            await _save(afr, loser, pair[loser])
+    log.warning(
+        "%s: the copies of %s differ; %s is the source: %s", afr.name, found.gfid.text, *names(afr, [source]), why
+    )
+    return source
+
+
+async def _require_no_other_entries(afr: ReplicaSet, found: Survey, source: int, loser: int) -> None:
+    call, name = afr.replicas.own_call(), afr.replicas.name_of(loser)
+    kept, lost = [await list_directory(afr.children[each], call, found.gfid) for each in (source, loser)]
+    if {iatt.gfid for _, iatt in lost} - {iatt.gfid for _, iatt in kept}:
+        advice = f"save them with cp -r --copy {name}, then resolve with --discard"
+        raise OSError(errno.ENOTEMPTY, f"entries that {name} has would be removed; {advice}")
+
+
+async def _save(afr: ReplicaSet, replica: int, iatt: Iatt) -> None:
+    """Store one replica's data as a new file of the volume. Only its owner has access, since no ACL is copied."""
+    node, call, gfid = afr.children[replica], afr.replicas.own_call(), afr.seams.new_gfid()
+    place = await GfidLocator().find(node, call, iatt.gfid)
+    for name in conflict_names(afr, node.name, place.name):
+        if await find_on(afr, call, loc := Loc(parent=place.parent, name=name)) is None:
+            break
+    await record_conflict_copies(afr, loc.parent, [loc.name])
+    await afr.mknod(call.with_xdata({"gfid-req": gfid}), loc, stat.S_IFREG | 0o600, 0, 0)
+    try:
+        if not await copy_sparse(node, afr, call, Fd(iatt.gfid, os.O_RDONLY), Fd(gfid, os.O_RDWR), iatt.size):
+            raise OSError(errno.EBUSY, "it was truncated while a conflict copy was saved")
+        await afr.setattr(call, Loc(gfid), NewAttributes(uid=iatt.uid, gid=iatt.gid, mtime_ns=iatt.mtime_ns))
+        await afr.fsync(call, Fd(gfid, os.O_RDWR), 0)
+        await afr.fsyncdir(call, Fd(loc.parent, is_dir=True), 0)
+    except OSError:
+        with suppress(OSError):
+            await afr.unlink(call, loc)
+        raise
+    log.warning("%s: saved the copy on %s as %r", afr.name, node.name, os.fsdecode(loc.name))
