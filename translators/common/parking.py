@@ -52,6 +52,8 @@ class Request(IntFlag):
     VERIFY = 4
     """The object is no longer `CopyState.unverified`."""
     FORCE = 8
+    SPARE_DIRECTORY = 16
+    """A rename fails with EBUSY instead of replacing a directory, which the mirror must lock first."""
 
     @property
     def xdata(self) -> dict[str, int]:

@@ -209,6 +209,11 @@ def strict_request(call: Call) -> Request | None:
     return request
 
 
+def check_directory_replacement(call: Call, name: bytes) -> None:
+    if Request.SPARE_DIRECTORY in (strict_request(call) or Request.PLAIN):
+        raise fail(errno.EBUSY, name)
+
+
 def is_forced(call: Call) -> bool:
     request = strict_request(call)
     return request is not None and Request.FORCE in request

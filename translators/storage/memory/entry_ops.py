@@ -43,6 +43,7 @@ from ..base import (
     ENTRY_BYTES_WITH_IATT,
     LISTING_BYTES_MAX,
     check_device,
+    check_directory_replacement,
     check_internal,
     check_parked_creation,
     is_forced,
@@ -427,6 +428,8 @@ def rename(self: MemoryNode, call: Call, old: Loc, new: Loc) -> ReadyReply[Renam
     if call.uid and replaced is not inode:
         st = None if replaced is None else replaced.st
         permissions.check_rename(call, inode, source, target, st, source is not target)
+    if replaced is not None and replaced.is_dir:
+        check_directory_replacement(call, new.name)
     _check_move(inode, replaced, target, new.name)
     pre_source, pre_target = source.iatt, target.iatt
     xdata = _pre_images(self, call, replaced, inode)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, Made, Removed, Renamed, Xdata, fail
+from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.xdata import STRICT_KEY
 from volgraph.translators.common.parking import RECORD_KEY, CopyState, Request
 from volgraph.translators.storage.base import check_name, requested_gfid
@@ -57,6 +58,8 @@ class Names:
             parent = await self._recovery.settle(transaction, loc.parent)
             if not may_be_reused:
                 xattrs = self._first_xattrs(await transaction.commit([parent]), term=0)
+                if fop == "create":
+                    self._holds.prelock(gfid)
                 return await transaction.change([parent], fop, (_with(call, xattrs), *args))
             if not (new := transaction[gfid]).seen.keys() & parent.members:
                 return await self._make_locked(transaction, parent, new, fop, call, args)
@@ -153,13 +156,32 @@ class Names:
         return await self._recovery.run(claims, operation)
 
     async def rename(self, call: Call, old: Loc, new: Loc) -> Renamed:
+        reply = await self._rename_in_place(call, old, new) if old.parent == new.parent else None
+        reply = reply or await self._move(call, old, new)
+        self._recovery.hints[reply.iatt.gfid].entry = Loc(parent=new.parent, name=new.name)
+        return reply
+
+    async def _rename_in_place(self, call: Call, old: Loc, new: Loc) -> Renamed | None:
+        """Rename within a directory, without looking the names up. Return None if that would replace a directory."""
+
+        async def operation(transaction: Transaction) -> Renamed | None:
+            parent = await self._recovery.settle(transaction, old.parent)
+            args = _with(call, Request.SPARE_DIRECTORY.xdata), old, new
+            outcomes = await self._change(transaction, [parent], (), "rename", args)
+            is_refused = any(outcome.errno == errno.EBUSY for outcome in outcomes.values())
+            return None if is_refused else self._removal_reply(outcomes, old.gfid)
+
+        return await self._recovery.run({old.parent: frozenset([old.name, new.name])}, operation)
+
+    async def _move(self, call: Call, old: Loc, new: Loc) -> Renamed:
         parents, args = sorted({old.parent, new.parent}), (_strict(call), old, new)
 
         async def operation(transaction: Transaction) -> Renamed:
             changed = await self._recovery.settle_together(transaction, parents)
-            moved = await self._at(transaction[old.parent], old.name)
+            lookups = [self._afr.tasks.start(self._at(transaction[loc.parent], loc.name)) for loc in (old, new)]
+            await all_settled([*lookups])
+            moved, victim = (lookup.result() for lookup in lookups)
             is_move = len(parents) > 1
-            victim = await self._at(transaction[new.parent], new.name) if moved and (is_move or moved.is_dir) else None
             if moved is None or (victim is not None and victim.gfid == moved.gfid):
                 is_move, victim = False, None  # the bricks change nothing
             ancestors = await self._ancestors(transaction, new.parent) if moved and is_move and moved.is_dir else []
@@ -177,11 +199,9 @@ class Names:
                     await store_intent(transaction, changed, intent)  # both are durable before either loses the intent
                     await store_intent(transaction, changed, None)
             reply: Renamed = self._removal_reply(outcomes, old.parent if moved is None else moved.gfid)
-            self._recovery.hints[reply.iatt.gfid].entry = Loc(parent=new.parent, name=new.name)
             return reply
 
-        claim = frozenset([old.name, new.name]) if len(parents) == 1 else None
-        return await self._recovery.run(dict.fromkeys(parents, claim), operation)
+        return await self._recovery.run(dict.fromkeys(parents), operation)
 
     async def _ancestors(self, transaction: Transaction, directory: Gfid) -> list[Gfid]:
         """Settle the ancestors of a directory, so that each brick can tell whether a move would form a cycle."""

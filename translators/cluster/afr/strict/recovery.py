@@ -140,7 +140,9 @@ class Recovery:
             return healed
 
         self._holds.expire(gfid)
-        return await self._holds.run({gfid: None}, operation)
+        healed = await self._holds.run({gfid: None}, operation)
+        await self._holds.close(gfid)
+        return healed
 
     # --- settling -----------------------------------------------------------------------------------------------------
 

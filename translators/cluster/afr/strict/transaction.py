@@ -203,6 +203,16 @@ class Holds:
                 over.when_settled(lambda: self._afr.finishing.pop(over))
         return result
 
+    def prelock(self, gfid: Gfid) -> None:
+        """Lock a file right behind the request that creates it, so that its first write costs one round trip."""
+
+        async def operation(transaction: Transaction) -> None:
+            hold = transaction[gfid]
+            hold.expired |= hold.members != hold.live  # the lock may have overtaken the creation
+
+        if self._is_eager and self._afr.servers:
+            self._afr.tasks.start(self._run({gfid: None}, operation))
+
     async def _run(self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]]) -> R:
         failed, attempts = set[int](), 0
         while True:
@@ -238,7 +248,7 @@ class Holds:
             closing = [self._close(gfid) for gfid in tickets if not self._may_keep(gfid)]
             for gfid, ticket in tickets.items():
                 self._dequeue(gfid, ticket)
-            if closing and not self._afr.tasks.closed:
+            if closing and not self._is_eager and not self._afr.tasks.closed:
                 await all_settled(closing)
 
     def _may_keep(self, gfid: Gfid) -> bool:

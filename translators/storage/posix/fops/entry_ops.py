@@ -45,6 +45,7 @@ from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_G
 from volgraph.translators.storage.base import (
     RESERVED_IN_ROOT,
     check_device,
+    check_directory_replacement,
     check_internal,
     check_name,
     check_parked_creation,
@@ -397,6 +398,8 @@ class EntryFops:
         moves = target is None or target.st.st_ino != source.st.st_ino  # otherwise both are links to one file
         if moves and call.uid:
             access_checks.check_rename(brick, call, source, (old_fd, new_fd), target)
+        if target is not None and target.is_dir:
+            check_directory_replacement(call, new.name)
         xdata = self._pre_images(call, target, source) if call.xdata else None
         parks, xdata = self._plan_removal(call, target, new, xdata) if moves else (False, xdata)
         if parks and target is not None:
