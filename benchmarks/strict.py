@@ -1,0 +1,134 @@
+"""`strict-writes` against the default rules, on three healthy replicas."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import anyio
+
+import volgraph
+from benchmarks.measure import Scale
+from benchmarks.paths import Contender, Turn, served_mirror
+from benchmarks.simulation import DISTANT_ROUND_TRIP_SECONDS, MIB, LimitedUplinks, served_volume, simulate
+from benchmarks.tables import Row, Table, at_most
+from tests.support.gluster.our_server import our_server
+from volgraph.translators import Afr, Posix
+
+PEER = "the default rules"
+BLOCK = bytes(4096)
+MOVE = "move between directories"
+BOUND, MOVE_BOUND = 1.1, 2.0
+
+Step = Callable[[int], Awaitable[object]]
+
+
+def steps(volume: volgraph.Volume, file: volgraph.File) -> dict[str, Step]:
+    """Return the calls in the order in which they must run. Each takes the number of a file."""
+
+    async def create(number: int) -> None:
+        async with volume.open(f"/d/{number}", "x") as new:
+            await new.write(BLOCK)
+
+    return {
+        "create + 4 KiB write + close": create,
+        "stat": lambda number: volume.stat(f"/d/{number}"),
+        "read a small file": lambda number: volume.read_bytes(f"/d/{number}"),
+        "chmod": lambda number: volume.chmod(f"/d/{number}", 0o600),
+        "rename": lambda number: volume.rename(f"/d/{number}", f"/d/{number}.new"),
+        MOVE: lambda number: volume.rename(f"/d/{number}.new", f"/e/{number}"),
+        "unlink": lambda number: volume.unlink(f"/e/{number}"),
+        "mkdir": lambda number: volume.mkdir(f"/e/{number}"),
+        "rmdir": lambda number: volume.rmdir(f"/e/{number}"),
+        "4 KiB write": lambda number: file.pwrite(BLOCK, number * len(BLOCK)),
+        "4 KiB read": lambda number: file.pread(len(BLOCK), number * len(BLOCK)),
+    }
+
+
+def _contender(volume: volgraph.Volume) -> Contender:
+    """Time each step, including the post-ops and the destruction of removed files that it leaves for later."""
+
+    async def turn(calls: int) -> Turn:
+        figures = {}
+        for directory in ("/d", "/e"):
+            await volume.makedirs(directory, exist_ok=True)
+        async with volume.open("/large", "w+") as file:
+            for name, step in steps(volume, file).items():
+                wall, cpu = anyio.current_time(), time.process_time()
+                for number in range(calls):
+                    await step(number)
+                await volume.graph.top.rest()
+                await volume.statvfs("/")
+                figures[name] = (anyio.current_time() - wall) / calls, (time.process_time() - cpu) / calls
+        return figures
+
+    return Contender(turn)
+
+
+def _rows(where: str, ours: Contender, peer: Contender) -> list[Row]:
+    return [
+        at_most(MOVE_BOUND if name == MOVE else BOUND, "wall", f"{where}: {name}", series, PEER, peer.found[name])
+        for name, series in ours.found.items()
+    ]
+
+
+def _local(directory: Path, **options: bool) -> Afr:
+    for name in "abc":
+        (directory / name).mkdir(parents=True, exist_ok=True)
+    return Afr("top", [Posix(name, directory=directory / name) for name in "abc"], **options)
+
+
+async def _on_disks(scale: Scale, workdir: Path, served: bool) -> list[Row]:
+    async with AsyncExitStack() as stack:
+        contenders = []
+        for strict in (True, False):
+            directory = workdir / f"{served}-{strict}"
+            directory.mkdir()
+            if served:
+                remotes = [stack.enter_context(our_server(directory, name)).remote for name in "abc"]
+                mirror = Afr("top", served_mirror(remotes, "auto").children, strict_writes=strict)
+            else:
+                mirror = _local(directory, strict_writes=strict)
+            contenders.append(_contender(await stack.enter_async_context(volgraph.open(mirror))))
+        for turn in range(min(scale.turns, 6)):
+            for contender in contenders[:: -1 if turn % 2 else 1]:
+                await contender.take_turn(scale.fewer(30).calls)
+    return _rows("loopback servers" if served else "local bricks", *contenders)
+
+
+async def _distant(scale: Scale, strict: bool) -> Contender:
+    async with served_volume("flat", 3, LimitedUplinks(DISTANT_ROUND_TRIP_SECONDS / 2), strict_writes=strict) as volume:
+        await (contender := _contender(volume)).take_turn(scale.fewer(15).calls)
+    return contender
+
+
+async def _recovery_wait(scale: Scale, workdir: Path) -> Row:
+    """Time a write to a large file that finds one current and one stale copy."""
+    options = {"strict_writes": True, "self_heal_daemon": False}
+    async with volgraph.open(_local(workdir, **options)) as volume:
+        await volume.write_bytes("/large", os.urandom(scale.copied))
+        await volume.fsync("/large")
+    for offline in "ca":
+        mirror = _local(workdir, **options)
+        (workdir / offline).rename(workdir / "offline")
+        async with volgraph.open(mirror) as volume, volume.open("/large", "r+") as file:
+            began = anyio.current_time()
+            await file.pwrite(offline.encode(), scale.copied // 2)
+            seconds = anyio.current_time() - began
+        (workdir / "offline").rename(workdir / offline)
+    return Row(
+        "local bricks: wait for a stale file, seconds per GiB", figure=f"{seconds * 1024 * MIB / scale.copied:.1f}"
+    )
+
+
+def strict_writes(scale: Scale) -> Table:
+    rows = _rows("20 ms away, simulated", simulate(_distant(scale, True)), simulate(_distant(scale, False)))
+    with TemporaryDirectory(prefix="volgraph-bench-") as name:
+        for served in (True, False):
+            rows += anyio.run(_on_disks, scale, Path(name), served)
+        rows.append(anyio.run(_recovery_wait, scale, Path(name, "wait")))
+    return Table("strict-writes", "three healthy replicas, against the default rules (wall time)", "wall", rows)
