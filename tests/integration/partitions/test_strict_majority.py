@@ -1,0 +1,43 @@
+"""`strict-writes` on three served replicas, with a second outage before the first is healed."""
+
+import pytest
+
+from tests.support.partitions.cluster import cluster  # noqa: F401
+
+# ruff: noqa: F811
+
+STRICT = "strict-writes on", "self-heal-daemon off"
+
+
+def test_acknowledged_write_is_complete_on_a_majority(cluster):
+    vol = cluster.client(*STRICT)
+    vol.write_bytes("/f", b"0000")
+    for reached, offset in (("ab", 0), ("bc", 2)):
+        cluster.reach(vol, reached)
+        with vol.open("/f", "r+") as file:
+            file.pwrite(b"11", offset)
+    assert [(cluster.root / name / "f").read_bytes() for name in "abc"] == [b"1100", b"1111", b"1111"]
+
+
+@pytest.mark.parametrize("reads", ["strict-reads off", "strict-reads on"])
+def test_file_moved_back_during_rolling_outage_keeps_one_name(cluster, reads):
+    vol = cluster.client(*STRICT, reads)
+    vol.mkdir("/new")
+    vol.mkdir("/cur")
+    vol.write_bytes("/new/job", b"job")
+    cluster.reach(vol, "bc")
+    vol.rename("/new/job", "/cur/job")
+    cluster.reach(vol, "ac")
+    assert vol.read_bytes("/cur/job") == b"job"
+    vol.rename("/cur/job", "/new/job")
+    cluster.reach(vol, "ab")
+    assert (vol.listdir("/new"), vol.listdir("/cur")) == (["job"], [])
+
+
+def test_majority_with_one_current_copy_serves_it(cluster):
+    vol = cluster.client(*STRICT)
+    for reached, data in (("abc", b"0"), ("bc", b"1"), ("ac", b"2")):
+        cluster.reach(vol, reached)
+        vol.write_bytes("/f", data)
+    cluster.reach(vol, "ab")
+    assert vol.read_bytes("/f") == b"2"
