@@ -24,6 +24,7 @@ from volgraph.graph import Acknowledged, Gfid, Iatt
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.posix import Posix
 from volgraph.translators.storage.posix.disk import create, open, recovery
+from volgraph.translators.storage.posix.disk.brick import Brick
 from volgraph.translators.storage.posix.disk.create import Creation
 from volgraph.translators.storage.posix.disk.handles import HandlesToSync, handle_name
 from volgraph.translators.storage.posix.disk.index import XattrWriter
@@ -32,7 +33,6 @@ from volgraph.translators.storage.posix.disk.metadata import InodeMetadata
 from volgraph.translators.storage.posix.disk.paths import Found, Place, Where
 from volgraph.translators.storage.posix.disk.sidecar import SidecarMetadata
 from volgraph.translators.storage.posix.fops import file_ops
-from volgraph.translators.storage.posix.fops.entry_ops import EntryFops
 
 
 @attrs.frozen
@@ -98,23 +98,23 @@ def _orphan_when_a_link_fails() -> AbstractContextManager[object]:
 
 
 def _rename_removes_the_handle_first() -> AbstractContextManager[object]:
-    move = EntryFops._move
+    move = Brick.move
 
-    def hasty(self: EntryFops, source: Any, *rest: Any) -> None:
+    def hasty(self: Brick, source: Any, *rest: Any) -> None:
         if source.is_dir:
-            self.node.brick.handles.remove(source.gfid)
+            self.handles.remove(source.gfid)
         move(self, source, *rest)
 
-    return mock.patch.object(EntryFops, "_move", hasty)
+    return mock.patch.object(Brick, "move", hasty)
 
 
 def _rename_in_two_steps() -> AbstractContextManager[object]:
-    def move(self: EntryFops, source: Any, *rest: Any) -> None:
-        new_fd, old, new = rest[-3:]
-        self.node.disk.link(old.name, new.name, src_dir_fd=source.dir_fd, dst_dir_fd=new_fd, follow_symlinks=False)
-        self.node.disk.unlink(old.name, dir_fd=source.dir_fd)
+    def move(self: Brick, source: Any, *rest: Any) -> None:
+        new_fd, (_, old), (_, new) = rest[-3:]
+        self.disk.link(old, new, src_dir_fd=source.dir_fd, dst_dir_fd=new_fd, follow_symlinks=False)
+        self.disk.unlink(old, dir_fd=source.dir_fd)
 
-    return mock.patch.object(EntryFops, "_move", move)
+    return mock.patch.object(Brick, "move", move)
 
 
 def _named_before_it_is_whole() -> AbstractContextManager[object]:

@@ -260,7 +260,9 @@ class Calls:
                 outcomes[-1].error.filename = node.name
             return outcomes
 
-        pending = Pending(decode, self._now(), size=0)
+        # A lock request that timed out would still be granted, and nothing would release it.
+        blocks = procedures[0].blocks(steps[0][1][1:])
+        pending = Pending(decode, self._now(), blocks, None if blocks else 0)
         self._send_or_queue(pending, CHAIN, call, owner, body, b"")
         return pending
 

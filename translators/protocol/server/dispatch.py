@@ -30,7 +30,7 @@ from volgraph.graph.net.base import Peer
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.types import as_buffer
-from volgraph.graph.xdata import CHECKED_CREATE_KEY
+from volgraph.graph.xdata import CHECKED_CREATE_KEY, STRICT_KEY
 
 from ..client.fds import REOPENING
 from ..gluster_compat import HEALER_FOPS, AnnouncedNames, NestedKeyMap, nested_names
@@ -99,6 +99,8 @@ class Dispatcher:
     supports_resolve: bool = field(init=False)
     serves_cluster: bool = field(init=False, default=False)
     """The client is a cluster translator: it has taken an internal lock, or looked something up for itself."""
+    has_strict_locks: bool = field(init=False, default=False)
+    """The client has requested a lock for `strict-writes`. None of its requests may run once that lock is lost."""
 
     def __attrs_post_init__(self) -> None:
         self.fds = ServedFds(self.volume.release)
@@ -190,6 +192,7 @@ class Dispatcher:
             raise fail(errno.ENOLCK)
         if procedure.fop in INTERNAL_LOCKS or (call.internal and procedure.fop == "lookup"):
             self.serves_cluster = True
+            self.has_strict_locks |= procedure.locks and call.asked(STRICT_KEY) is not None
         if procedure.locks and self.lease is not None:
             self.lease.watch()
         if self.names is not None:

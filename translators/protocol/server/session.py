@@ -373,7 +373,9 @@ class Session:
         if now is State.UNKNOWN:
             return
         state_changed, self._reported_state = now is not self._reported_state, now
-        if now is State.UP and self._accepts_updates:
+        if state_changed and now is State.DOWN and self.serving.has_strict_locks:
+            self.end("the volume has dropped its locks")  # requests in transit could arrive after it is up again
+        elif now is State.UP and self._accepts_updates:
             if state_changed or _varying(features_of(volume)) != self._advertised:
                 self._call_back(handshake.CHILD_UP, handshake.child_up(self._advertise(self.serving)))
         elif state_changed:

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.protocol.wired import wired
 from tests.support.storage.bricks import MODES, fails
+from tests.support.storage.ordinary_user import as_user, users_folder
 from tests.support.storage.parking import (
     FORCED,
     INTERNAL,
@@ -23,7 +25,20 @@ from tests.support.storage.parking import (
     stamp,
     state,
 )
-from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Graph, Loc, LockCommand, LockType, Translator
+from tests.support.storage.sick import told
+from volgraph.graph import (
+    ROOT_GFID,
+    Call,
+    Fd,
+    Flock,
+    Graph,
+    Loc,
+    LockCommand,
+    LockType,
+    NewAttributes,
+    State,
+    Translator,
+)
 from volgraph.graph.xdata import STRICT_KEY
 from volgraph.translators import Memory, Posix
 from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, UNVERIFIED_INDEX_GFID, CopyState, parked_name
@@ -34,12 +49,13 @@ USER = Call(uid=1234, gid=1234, pid=7)
 PARKED = CopyState(parked=True, parent=ROOT_GFID)
 
 
-@pytest.fixture(params=[*MODES, "worker", "memory"])
+@pytest.fixture(params=[*MODES, "worker", "memory", "served"])
 async def brick(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Translator]:
-    options = {"io_mode": "worker"} if request.param == "worker" else {"metadata": request.param}
+    options = {"worker": {"io_mode": "worker"}, "served": {}}.get(request.param, {"metadata": request.param})
     node = Memory("brick") if request.param == "memory" else Posix("brick", directory=str(tmp_path), **options)
-    async with Graph(node):
-        yield node
+    async with Graph(wired(node) if request.param == "served" else node) as graph:
+        await told(graph.top, State.UP)
+        yield graph.top
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -203,3 +219,24 @@ async def test_force_and_parking_directory_need_internal_call(brick: Translator)
             await refused()
     with fails(errno.EINVAL):
         await brick.link(INTERNAL.with_xdata({STRICT_KEY: 16}), Loc(A), at(b"a"))
+
+
+@pytest.mark.parametrize("mode", [0o555, 0])
+def test_unprivileged_brick_parks_and_syncs_without_permissions(mode: int) -> None:
+    async def scenario(directory: Path) -> None:
+        async with Graph(brick := Posix("brick", directory=directory)):
+            assert await entries(brick) == []
+            assert not (directory / ".glusterfs/volgraph.parked").exists()
+            for gfid, kind, remove in ((A, "directory", brick.rmdir), (B, "file", brick.unlink)):
+                await make(brick, kind, gfid, at(b"name"))
+                await brick.setattr(INTERNAL, Loc(gfid), NewAttributes(mode=mode))
+                await remove(USER.with_xdata(STRICT.xdata), at(b"name"))
+                await stamp(brick, gfid)
+        assert (directory / ".glusterfs/volgraph.parked").stat().st_mode & 0o777 == 0o700
+        async with Graph(brick := Posix("brick", directory=directory)):
+            for entry in await entries(brick):
+                await brick.link(FORCED, Loc(entry.gfid), at(entry.name))
+            assert [entry.iatt.st.st_mode & 0o777 for entry in await entries(brick, ROOT_GFID)] == [mode, mode]
+
+    with users_folder() as directory:
+        as_user("asyncio", scenario, directory)

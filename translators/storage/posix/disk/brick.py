@@ -21,6 +21,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY
+from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 from volgraph.translators.storage.changelog import INDEXES
 
@@ -78,6 +79,8 @@ class MovedDirectories:
         self._seen, self._began_ns, self._until = set(), time.time_ns(), time.monotonic() + SECONDS_MAX
         try:
             self._visit(brick.root_fd, ROOT_GFID, ())
+            if brick.parking.exists:
+                self._visit(brick.directory(PARKING_GFID), PARKING_GFID, (RESERVED_IN_ROOT,))
         finally:
             self._until = None
         if gfid not in self._seen:
@@ -87,7 +90,7 @@ class MovedDirectories:
     def _visit(self, fd: int, gfid: Gfid, way: tuple[bytes, ...]) -> None:
         """Search below a directory, whose path components from the root are `way`.
 
-        `gfid` is null if the directory was created out of band.
+        `gfid` is null if the directory was created out of band. `RESERVED_IN_ROOT` stands for the parking directory.
         """
         brick = self.brick
         with brick.disk.scandir(fd) as entries:
@@ -121,6 +124,8 @@ class MovedDirectories:
         An ancestor that was created out of band is assigned a gfid, because a handle refers to its parent by gfid.
         """
         brick, parent = self.brick, ROOT_GFID
+        if way[0] == RESERVED_IN_ROOT:
+            parent, way = PARKING_GFID, way[1:]
         for name in way:
             found = brick.find_and_repair(parent, brick.directory(parent), name)
             if found.gfid == NULL_GFID and not brick.adopt(found, parent, _any_gfid()):
@@ -585,9 +590,10 @@ class Brick:
                     self.handles.commit(source.gfid, staged)
             finally:
                 if source.gfid != NULL_GFID:
-                    self.unsynced_handles.named(new_parent, source.gfid)
-                    if old_parent != new_parent:
-                        self.unsynced_handles.named(old_parent, source.gfid)
+                    if new_parent != PARKING_GFID:  # the next start repairs the handles of parked objects
+                        self.unsynced_handles.named(new_parent, source.gfid)
+                        if old_parent != new_parent:
+                            self.unsynced_handles.named(old_parent, source.gfid)
                     at = where(self.fd, handle_name(source.gfid))
                     self.metadata.after_rename(source, at, old, new)
         if failed is not None:

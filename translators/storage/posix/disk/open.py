@@ -687,7 +687,8 @@ def _empty(brick: Brick, directory: bytes, end: Callable[[Brick, bytes, os.stat_
     fd = brick.disk.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=brick.fd)
     try:
         for name in map(os.fsencode, brick.disk.listdir(fd)):
-            end(brick, directory + b"/" + name, brick.disk.stat(name, dir_fd=fd, follow_symlinks=False))
+            with suppress(FileNotFoundError):  # a search for a moved directory has replaced its staged handle
+                end(brick, directory + b"/" + name, brick.disk.stat(name, dir_fd=fd, follow_symlinks=False))
     finally:
         brick.disk.close(fd)
 

@@ -4,7 +4,8 @@ It is below `.glusterfs`, and is created when the first object is parked. Parkin
 its handle and metadata like any other. The handle of a parked directory names `PARKING_GFID` as its parent.
 
 A rename that replaces an object takes two steps, and `recover` undoes the first if the second is missing. A file is
-first linked into parking. Any other victim is moved there, after its old location has been recorded.
+first linked into parking; both steps change its inode, so a power loss keeps their order. Any other victim is moved
+there, after its old location has been recorded.
 """
 
 from __future__ import annotations

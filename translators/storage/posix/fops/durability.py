@@ -17,6 +17,7 @@ from volgraph.graph.running import settle_with
 from volgraph.translators.common.parking import PARKING_GFID
 
 from ..disk.brick import Brick
+from ..disk.handles import HandlesToSync
 from ..disk.paths import READ_DIRECTORY, READ_FILE
 from ..fds import OpenFile
 from ..lifecycle import PosixLifecycle
@@ -63,18 +64,17 @@ class Durability:
                     del unsynced[gfid]
             return ReadyReply(Acknowledged())
 
-        return self.then(self._sync([*parking.removals, PARKING_GFID]), forget)
+        return self.then(self._sync([*parking.removals, PARKING_GFID], ()), forget)
 
     def sync_object(self, gfid: Gfid) -> Awaitable[object]:
         """Sync an object, and the directories whose unsynced entries lead to it."""
         gfids = [gfid]
         for each in gfids:
             gfids += [parent for parent in self.node.brick.unsynced_handles.parents(each) if parent not in gfids]
-        return self._sync(gfids)
+        return self._sync(gfids, [each for each in map(self.node.brick.unsynced_handles.of, gfids) if each])
 
-    def _sync(self, gfids: Collection[Gfid]) -> Awaitable[object]:
+    def _sync(self, gfids: Collection[Gfid], handles: Collection[HandlesToSync]) -> Awaitable[object]:
         node, brick = self.node, self.node.brick
-        handles = [each for each in map(brick.unsynced_handles.of, gfids) if each is not None]
 
         def sync(*descriptors: int) -> None:
             for descriptor in descriptors:
