@@ -47,6 +47,7 @@ from volgraph.graph.status.probe import query
 from volgraph.graph.translator import implementation_of, is_server
 from volgraph.graph.walk import visit_tree
 from volgraph.translators.base.exchange import Frontend, Gate
+from volgraph.translators.common.strict_mode import ModeUser
 from volgraph.volspec import Spec, SpecError
 
 from .sharing.acquire import refuse_overlaps
@@ -263,6 +264,7 @@ class ReloadableGraph(Graph):
             await check(new)
         refuse_overlaps(new)
         self._refuse_other_server(new.top)
+        _refuse_mode_change(old, new)
         donor = new.top
         keeps_nodes = self._server and not self._is_offline and _differs_only_in_top(self.origin.spec, spec, donor.name)
         if not keeps_nodes:
@@ -517,6 +519,15 @@ class ReloadableGraph(Graph):
             await gate.lock_again()
         for start in self._starters:
             start(graph)
+
+
+def _refuse_mode_change(old: Graph, new: Graph) -> None:
+    """Raise EINVAL if a mirror would gain or lose `strict-writes`, which its bricks store."""
+    before = {node.name: node.strict_writes for node in old.nodes if isinstance(node, ModeUser)}
+    for node in new.nodes:
+        if isinstance(node, ModeUser) and before.get(node.name, node.strict_writes) != node.strict_writes:
+            convert = Remedy("stop all clients; then", ("volgraph", "convert", SPEC))
+            raise refusal(errno.EINVAL, f"{node.name}: a reload cannot change option strict-writes", convert)
 
 
 def _differs_only_in_top(old: Spec, new: Spec, top: str) -> bool:

@@ -329,6 +329,8 @@ class Label:
     """Prefixes of the ids of replaced and removed children."""
     replicate: str = ""
     """The mirror's option of this name, as of the last heal."""
+    is_strict: bool = False
+    """Whether the mirror has `strict-writes`."""
 
     def has_retired(self, id: bytes) -> bool:
         return id.startswith(self.retired)

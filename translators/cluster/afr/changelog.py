@@ -50,6 +50,7 @@ from volgraph.graph._attrs import define, frozen
 from volgraph.graph.xdata import BASELINE_KEY, LOST_KEY, MISSED_KEY, REMEMBERED_KEY, SETTLE_KEY, STRICT_KEY
 from volgraph.translators.common.missed_changes import NOTHING, MissedChange, PreImage, ours, pack, replica_tag
 from volgraph.translators.common.parking import RECORD_KEY
+from volgraph.translators.common.strict_mode import MODE_KEY
 from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, GENERATION_SUFFIX, index_of
 from volgraph.translators.storage.changelog import ARBITER_MARKER as ARBITER_MARKER
 
@@ -292,9 +293,8 @@ class Keys:
     @own.default
     def _all_names(self) -> frozenset[str]:
         of_changes = (self.dirty, self.own_dirty, self.incomplete, self.unverified, *self.pending, *self.moved)
-        return frozenset(
-            (*of_changes, RECORD_KEY, STRICT_KEY, *superblock.keys(self.afr, positions=range(len(self.pending))))
-        )
+        of_root = superblock.keys(self.afr, positions=range(len(self.pending)))
+        return frozenset((*of_changes, *of_root, RECORD_KEY, STRICT_KEY, MODE_KEY))
 
     @_begun.default
     def _default_pre_ops(self) -> Sequence[dict[str, bytes]]:

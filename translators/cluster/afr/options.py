@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
+from itertools import takewhile
 from typing import ClassVar
 
 import attrs
 
-from volgraph.graph import Capability, Translator, all_capabilities, children_first, option
+from volgraph.graph import FOPS, Capability, Translator, all_capabilities, children_first, option
 from volgraph.graph import options as kinds
 from volgraph.graph._attrs import frozen
 from volgraph.graph.healing import RULE_FORMS
 from volgraph.graph.options import Converted
 from volgraph.graph.registry import USE_GLUSTERFS
 from volgraph.translators.common.cluster import fits, pattern_warning
+from volgraph.translators.common.strict_mode import ModeUser, obstacle_in
 
 from .changelog import NO_REPLICAS, is_ambiguous_name
 from .quorum import Quorum, quorum_of, risks_of
@@ -87,6 +89,7 @@ class ReplicaCounts:
 
 # --- options ----------------------------------------------------------------------------------------------------------
 
+STRICT_REPLICAS_MIN = 3
 SERVER_EACH = "give each replica its own server, or a different volume of this server"
 
 
@@ -100,7 +103,7 @@ def no_journal_warning(replica: str) -> str:
 
 
 @attrs.define(eq=False, repr=False, slots=False)  # with slots, a `cached_property` slows down all attributes
-class AfrSettings(Translator):
+class AfrSettings(Translator, ModeUser):
     """The options of `Afr`."""
 
     quorum_type: str = option(
@@ -211,7 +214,7 @@ class AfrSettings(Translator):
         kinds.boolean,
         default=False,
         help="acknowledge a change only when a majority has a current copy, and recover stale copies first if"
-        " necessary. It needs three or more bricks, and is a property of the stored volume",
+        " necessary. It needs three or more bricks, and the bricks store it: after changing it, run `volgraph convert`",
     )
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
@@ -260,7 +263,41 @@ class AfrSettings(Translator):
         ]
         if self.thin_arbiter:
             found.append(("thin-arbiter", f"'{self.thin_arbiter}' is a thin arbiter: not supported", USE_GLUSTERFS))
+        if self.strict_writes:
+            found += self._strict_problems()
         return found
+
+    def _strict_problems(self) -> Iterator[tuple[str | None, str, str]]:
+        """Yield what `strict-writes` cannot work with: children, other options, and the fops of a subclass."""
+        count = len(self.children)
+        if count < STRICT_REPLICAS_MIN:
+            problem = f"needs at least {STRICT_REPLICAS_MIN} replicas, so that a majority survives the loss of one"
+            yield "strict-writes", problem, "add a replica first, or remove the option"
+        for node in filter(None, map(obstacle_in, self.children)):
+            problem = f"needs the terms and locks of plain bricks, and '{node.name}' is a {node.type_name}"
+            yield "strict-writes", problem, f"use local or served bricks, and put other translators above {self.name}"
+        has_arbiters = False
+        with suppress(ValueError):  # `_arbiter_problems` reports an invalid option
+            has_arbiters = not self.wanted_copies.everywhere
+        has_other_count = self.quorum_type == "fixed" and self.quorum_count != count // 2 + 1
+        for key, is_set, reason in (
+            ("quorum-type", self.quorum_type == "none", "always uses a majority"),
+            ("quorum-count", has_other_count, "always uses a majority"),
+            ("replicate", has_arbiters, "needs the data on every replica that votes"),
+            ("arbiter-count", self.arbiter_count, "needs the data on every replica that votes"),
+            ("optimistic-change-log", self.optimistic_change_log, "needs a dirty flag before every change"),
+            ("laggard-timeout", self.laggard_timeout, "must wait for every replica that it has locked"),
+            ("favorite-child-policy", self.favorite_child_policy, "has no split-brain to resolve"),
+            ("ensure-durability", not self.ensure_durability, "must sync a copy before it counts as current"),
+            ("known-children", not self.known_children, "must recognize a replaced disk"),
+            ("afr-dirty-xattr", self.dirty_key, "has a fixed dirty key"),
+        ):
+            if is_set:
+                yield key, f"conflicts with strict-writes, which {reason}", f"remove option {key}"
+        for subclass in takewhile(lambda each: not each.__module__.startswith(f"{__package__}."), type(self).__mro__):
+            if fops := ", ".join(sorted(FOPS.keys() & vars(subclass))):
+                problem = f"would bypass the fops that {subclass.__name__} overrides: {fops}"
+                yield "strict-writes", problem, "override them in a separate translator above the mirror"
 
     def _arbiter_problems(self) -> Iterator[tuple[str | None, str, str]]:
         """Yield the problems with the arbiter options, `arbiter-count` and `replicate`."""
@@ -323,4 +360,6 @@ class AfrSettings(Translator):
     @property
     def asked_quorum(self) -> Quorum:
         """The quorum that the options specify."""
+        if self.strict_writes:  # `auto` would also accept exactly half
+            return quorum_of("fixed", len(self.children) // 2 + 1, len(self.children))
         return quorum_of(self.quorum_type, self.quorum_count, len(self.children))

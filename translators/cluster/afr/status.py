@@ -18,6 +18,7 @@ from volgraph.graph.status.text import moment
 
 from .heal.replica_count import NumberOfCopies
 from .journal import Support, journal_support
+from .membership import mode
 from .membership.clients import missing_clients, not_used_by_all
 from .membership.monitor import MembershipMonitor
 from .membership.outdated import has_missed_something, last_change, last_use
@@ -42,6 +43,7 @@ FACTS = {
     Reject.UNREADABLE: "its root cannot be read: {error}",
     Reject.UNWRITABLE: "its UUID cannot be written: {error}",
     Reject.BUG: "a translator has a bug: {error}",
+    **mode.FACTS,
 }
 """The message for each reason. That of `INCOMPLETE` comes from the resync marker."""
 
@@ -214,6 +216,8 @@ class AfrStatus(Diagnosable):
                 yield Remedy.run(f"if {name} is to be filled from the other replicas", "accept", name)
             case Reject.BUG:
                 yield Remedy("fix the translator and restart the process; the disk needs no repair")
+            case reason if reason in mode.FACTS:
+                yield from mode.remedies_for(rejection, name, has_source)
 
     def _lost_witnesses(self) -> frozenset[int]:
         """Return the replicas that had a newer state than the rolled-back ones, if all of them are rejected too."""

@@ -1,7 +1,8 @@
 """The superblock: the records that afr stores in xattrs of each replica's root.
 
 `FIELDS` lists them all. No other module names, encodes or decodes a root key. A missing or malformed value decodes as
-absent, so a damaged root never prevents a mirror from opening.
+absent, so a damaged root never prevents a mirror from opening. The mode marker, which bricks also read, is separate
+(see `common.strict_mode`).
 
 The key of a field is `trusted.afr.<afr>` followed by its suffix. All suffixes end in `.volgraph-id` or
 `.volgraph-milestone`, so that bricks do not mistake the values for changelog counters.
@@ -19,6 +20,7 @@ from typing import Any, TypeAlias, TypeVar
 from volgraph.graph import ROOT_LOC, Call, Gfid, Translator, XattropKind, Xdata
 from volgraph.graph._attrs import field, frozen
 from volgraph.translators.common.cluster import Label, synced
+from volgraph.translators.common.strict_mode import ModeMarker
 from volgraph.translators.storage.changelog import AFR_PREFIX, GENERATION_SUFFIX, ID_SUFFIX
 from volgraph.translators.storage.changelog import ID_BYTES as ID_BYTES
 
@@ -509,7 +511,7 @@ def identities(xattrs: Xdata | None, afr: str = "") -> dict[str, Identity]:
 
 def mirror_labels(xattrs: Xdata | None) -> dict[str, Label]:
     """Return the label of each mirror that has used a root, by the mirror's name."""
-    labels = {}
+    labels, marker = {}, ModeMarker.read(xattrs)
     for afr, identity in identities(xattrs).items():
         stored, ids = decode(afr, xattrs), identity.everyone
         names = tuple(key.removeprefix(AFR_PREFIX) for key in stored.members)
@@ -522,6 +524,7 @@ def mirror_labels(xattrs: Xdata | None) -> dict[str, Label]:
                 used_ns=stored.last_used_ns,
                 retired=(*stored.predecessors, *stored.tombstones),
                 replicate=next((each for each in stored.replica_rules if ":" in each), ""),
+                is_strict=marker is not None and marker.mirror == afr,
             )
     return labels
 

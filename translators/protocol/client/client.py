@@ -70,8 +70,9 @@ from volgraph.graph.placement import Outline, Outlined
 from volgraph.graph.runtime.seams import monotonic_here
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of
 from volgraph.graph.status.text import advice
-from volgraph.graph.translator import exporting_server
+from volgraph.graph.translator import cluster_above, exporting_server
 from volgraph.graph.xdata import MISSED_KEY, WAY_KEY
+from volgraph.translators.common.strict_mode import BrickEndpoint, BrickKind, ModeUser
 from volgraph.translators.storage.locks import LockKeeper, LockStatus
 
 from ..auth import CA_LIST, CLEARTEXT_PASSWORD, OWN_CERT, PRIVATE_KEY, UNUSED, is_local, missing_files, tls_context
@@ -132,7 +133,7 @@ OF_CLUSTER = re.compile(r"([A-Za-z0-9_-]+)-client-[0-9]+")
 
 
 @attrs.define(eq=False, repr=False)
-class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper):
+class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper, BrickEndpoint):
     """A volume that another process serves over the GlusterFS 4.x protocol.
 
         volume far
@@ -465,12 +466,14 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
         The server keys fds and locks by process-uuid, so each connection needs a new one. Otherwise this client would
         inherit the fds and locks of its previous connection.
         """
+        cluster = cluster_above(self)
         options = {
             "process-uuid": f"CTX_ID:{self._uuid}-GRAPH_ID:0-PID:{os.getpid():07}-HOST:volgraph"
             f"-PC_NAME:{self.name}-RECON_NO:-{self._attempts:05}",
             "client-version": "volgraph",
             handshake.LATER_CLIENT_KEY: "1",
             handshake.UPDATES_KEY: "1",
+            handshake.STRICT_WRITES_KEY: "1" if isinstance(cluster, ModeUser) and cluster.strict_writes else "0",
             handshake.LEASE_KEY: str(math.ceil(self._lease)),
         }
         if self.ping_timeout and exporting_server(self) is not None:
@@ -767,6 +770,10 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
             compound=self.chain if limits.chain else None,
             native_server=limits.chain,
         )
+
+    @property
+    def brick_kind(self) -> BrickKind:
+        return BrickKind.OTHER if self._ready is None else self._ready.limits.brick
 
     @property
     def served_outline(self) -> Outline | None:

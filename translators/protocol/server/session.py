@@ -32,6 +32,7 @@ from volgraph.graph.runtime.seams import Seams, monotonic_here
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.translators.base.exchange import behind
+from volgraph.translators.common.strict_mode import BrickEndpoint, BrickKind, endpoint_of, kind_of, obstacle_in
 
 from ..wire import codecs, handshake, rpc
 from ..wire.procedures import RESULT
@@ -128,6 +129,8 @@ class Session:
         self._advertised: tuple[bool, ...] = ()
         """The `_varying` features as the client knows them."""
         self._asked_to_attach = False
+        self._plain_brick: BrickEndpoint | None = None
+        """The brick of a client that follows the default rules. If it becomes strict, the client must attach again."""
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
@@ -226,7 +229,9 @@ class Session:
         elif header.version != version:
             self._refuse(header.xid, Accept.VERSION_UNKNOWN, WORD.pack(version) * 2)
         elif header.program == rpc.FOPS_PROGRAM:
-            if self.serving is not None:
+            if self._plain_brick is not None and self._plain_brick.brick_kind is BrickKind.STRICT:
+                self.end("its brick now uses strict-writes")
+            elif self.serving is not None:
                 self.serving.take(header, reader)
             else:
                 self._refuse(header.xid, Accept.GARBAGE_ARGUMENTS)  # GlusterFS replies the same way before SETVOLUME
@@ -277,6 +282,8 @@ class Session:
             if self.serving is not None:
                 raise fail(errno.EBUSY, "this connection is already attached")
             volume = self._server.admitted(self.connection, options)
+            if kind_of(volume) is BrickKind.STRICT and handshake.STRICT_WRITES_KEY not in options:
+                raise fail(errno.EPROTONOSUPPORT, "the brick uses strict-writes, which needs a later volgraph client")
         except OSError as error:
             reason = str(error.filename or error.strerror)
             log.warning("%s: %s may not attach: %r", self._server.name, self.connection.peer, reason)  # quotes the peer
@@ -303,6 +310,8 @@ class Session:
         self._records.limit = self._server.record_size_max
         self._reported_state = _state_of(volume)
         self._options = options
+        if kind_of(volume) is not BrickKind.STRICT:
+            self._watch_mode(volume)
         answer = {
             "ERROR": "Success",
             "process-uuid": self._server.process_uuid,
@@ -311,6 +320,10 @@ class Session:
             **self._advertise(self.serving).as_options(),
         }
         self._reply(xid, handshake.setvolume_reply(0, 0, answer))
+
+    def _watch_mode(self, volume: Translator) -> None:
+        brick, is_strict = endpoint_of(volume), codecs.old_text(self._options, handshake.STRICT_WRITES_KEY) == "1"
+        self._plain_brick = brick if isinstance(brick, BrickEndpoint) and not is_strict else None
 
     def _advertise(self, serving: Dispatcher) -> handshake.Limits:
         """Return the limits and extensions to send to the client now, and record what it will rely on."""
@@ -333,6 +346,7 @@ class Session:
             heals=heals_on_request(volume),
             heals_all=True,
             outline=outline_of(volume),
+            brick=BrickKind.OTHER if obstacle_in(volume) or endpoint_of(volume).remote else kind_of(volume),
         )
 
     @property
@@ -420,6 +434,7 @@ class Session:
             self.stop()
         else:
             self.serving.inspect_volume()
+            self._watch_mode(volume)
 
     # --- the lease ----------------------------------------------------------------------------------------------------
 

@@ -16,6 +16,7 @@ import attrs
 from volgraph.graph import Flock, Gfid, ProtocolError, State
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.placement import Outline, fits_anywhere
+from volgraph.translators.common.strict_mode import BrickKind
 
 from . import codecs
 from .fields import LABEL_BYTES_MAX, pack_flock, unpack_flock
@@ -77,6 +78,9 @@ LATER_CLIENT_KEY = "volgraph-knows-copies"
 """Sent by clients that distinguish good replicas from replaced or incomplete ones. First-release clients do not."""
 UPDATES_KEY = "volgraph-accepts-updates"
 """Sent by clients that read the server's current `Limits` from each `CHILD_UP`."""
+STRICT_WRITES_KEY = "volgraph-strict-writes"
+"""Sent by clients whose mirrors check a brick's mode marker: 1 below a mirror with `strict-writes`, otherwise 0."""
+BRICK_KEY = "volgraph-brick"
 LEASE_KEY = "volgraph-lock-lease"
 """The number of seconds for which the client may ignore a `PROBE` and keep the locks that other clients want."""
 INNER_LEASE_KEY = "volgraph-lease"
@@ -233,6 +237,8 @@ class Limits:
     """Such a heal covers pools and off-site copies too."""
     outline: Outline | None = field(default=None, kw_only=True)
     """The volume's placement declarations. They are sent only if the client's nodes could violate them."""
+    brick: BrickKind = field(default=BrickKind.OTHER, kw_only=True)
+    """Whether the volume is a brick that supports `strict-writes`, and whether it is marked."""
 
     @property
     def known(self) -> bool:
@@ -253,6 +259,7 @@ class Limits:
             FREE_KEY: int(self.free_paths),
             **({} if self.heals is None else {HEALS_KEY: int(self.heals)}),
             HEALS_ALL_KEY: int(self.heals_all),
+            BRICK_KEY: self.brick.value,
             **_outline_options(self.outline),
         }
 
@@ -265,7 +272,9 @@ class Limits:
         heals = {"0": False, "1": True}.get(codecs.old_text(answered, HEALS_KEY) or "")
         limits = cls(record_bytes, open_fds, *knows, heals_all=codecs.old_text(answered, HEALS_ALL_KEY) == "1")
         first_release = is_ours and record_bytes == NO_LIMIT
-        return attrs.evolve(limits, first_release=first_release, heals=heals, outline=_outline_from_options(answered))
+        brick = next((kind for kind in BrickKind if kind == codecs.old_text(answered, BRICK_KEY)), BrickKind.OTHER)
+        outline = _outline_from_options(answered)
+        return attrs.evolve(limits, first_release=first_release, heals=heals, outline=outline, brick=brick)
 
 
 def child_up(limits: Limits) -> bytes:

@@ -37,6 +37,7 @@ from volgraph.graph.options import Converted, size
 from volgraph.graph.status import Code, Impact, Problem
 from volgraph.graph.translator import FopTable
 from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, STRICT_KEY, SUSPECT_KEY
+from volgraph.translators.common.strict_mode import MODE_KEY, BrickEndpoint, BrickKind
 
 from .. import permissions
 from ..base import XATTR_NAMESPACES, Leaf, check_name, check_offset, is_pattern, matching
@@ -56,7 +57,7 @@ class OpenFile:
 
 
 @attrs.define(eq=False)
-class MemoryNode(Leaf, Diagnosable):
+class MemoryNode(Leaf, Diagnosable, BrickEndpoint):
     """The base class of `Memory`, which adds the fops."""
 
     size_limit: Converted[int] = option(
@@ -81,6 +82,10 @@ class MemoryNode(Leaf, Diagnosable):
     def notify(self, event: Event) -> None:
         if isinstance(event, ParentUp) and not self._crashed:
             self.rise(ChildUp(self))
+
+    @property
+    def brick_kind(self) -> BrickKind:
+        return BrickKind.STRICT if MODE_KEY in self.store.root.xattrs else BrickKind.PLAIN
 
     def diagnose(self) -> Sequence[Problem]:
         if self._crashed:

@@ -40,6 +40,7 @@ from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of,
 from volgraph.graph.status.diagnosis import down_with
 from volgraph.graph.status.text import advice, one_line
 from volgraph.translators.common.mountpoints import create_on_empty_disk, may_create
+from volgraph.translators.common.strict_mode import BrickEndpoint, BrickKind
 
 from ..base import Forgotten, Leaf
 from ..locks import LockStatus
@@ -209,7 +210,7 @@ class BrickDown:
 
 
 @attrs.define(eq=False, repr=False)
-class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
+class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
     """A node that opens, monitors and closes a brick. `Posix` adds the fops.
 
     The components of `Posix` use `brick`, `disk` and `locks`, and run blocking calls through `on_thread`.
@@ -480,6 +481,10 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
     def notify(self, event: Event) -> None:
         if isinstance(event, ParentUp) and self.state is State.UNKNOWN:
             self.rise(ChildDown(self, self.fault.message) if self.fault else ChildUp(self))
+
+    @property
+    def brick_kind(self) -> BrickKind:
+        return BrickKind.STRICT if self._opened is not None and self._opened.is_strict else BrickKind.PLAIN
 
     def _in_cluster(self) -> bool:
         """Return whether an ancestor has other children too, and can continue without this node."""

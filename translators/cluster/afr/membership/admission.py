@@ -88,6 +88,15 @@ def admit(members: Members, used: UsedDisks, is_up: bool, new_ids: Sequence[byte
     return Admission(admitted, rejections)
 
 
+def without_unconverted(admission: Admission, members: Members) -> Admission:
+    """Apply `strict-writes` to a decision: a brick without the marker is neither admitted nor initialized."""
+    candidates = members.identities if admission.write else admission.admitted
+    unmarked = {child: Rejection(Reject.UNCONVERTED) for child in candidates if not members[child].marked_strict}
+    if not unmarked:
+        return admission
+    return Admission(admission.admitted.difference(unmarked), {**admission.rejections, **unmarked})
+
+
 Rule: TypeAlias = Callable[[Evidence, int, Identity], Rejection | None]
 """Judges one child by its identity."""
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
-from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
@@ -37,15 +37,17 @@ from volgraph.graph.errors import with_errno
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.cluster import INTERNAL_PID, NEVER_SYNCED, REFUSALS
+from volgraph.translators.common.strict_mode import BrickKind, Mode, ModeMarker, kind_of
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
 
 from .. import superblock
 from ..changelog import Keys
 from ..replica_set import ReplicaSet
 from ..superblock import ID_BYTES, NO_ID, Identity, MemberOrder, Superblock, known_keys
-from .admission import UsedDisks, admit, agreeing, is_on_no_list
+from .admission import UsedDisks, admit, agreeing, is_on_no_list, without_unconverted
 from .clients import registration_keys
 from .generations import Generations
+from .mode import conflict_of, is_empty
 from .state import FAULTS, Admission, Event, Member, Reject, Rejection, State
 
 log = logging.getLogger("volgraph.afr")
@@ -104,6 +106,10 @@ class MembershipMonitor:
         self._first_use = False
         self._next_write: tuple[int, Identity, int] | None = None
         """`_first_use` and `_next_write` are from the last `Admission`."""
+        self._may_mark = afr.strict_writes
+        """Whether this client has yet to try marking an empty volume as strict."""
+        self._deferred = False
+        """Whether admission must be decided again once the monitor is `settled`."""
         self._seen_uuid = False
         """Whether any replica has reported its own UUID, even if it is now offline. If so, the first use is over."""
         self._new_ids: tuple[bytes, ...] = ()
@@ -167,7 +173,7 @@ class MembershipMonitor:
             member.fire(Event.LINK_UP)
         if member.superblock is not None or child in self._in_flight:
             return
-        if not self.checking:
+        if not self.checking and kind_of(self._afr.children[child]) is not BrickKind.STRICT:
             member.heard, member.superblock = True, Superblock()
             self._decide(better=True)
         elif member.heard:
@@ -303,6 +309,11 @@ class MembershipMonitor:
     def _probed(self, member: Member, xdata: Xdata, sent_at: int) -> None:
         """Handle the reply to a probe. If it may be out of date, discard it and probe again."""
         child, root = member.index, superblock.decode(self._afr.name, xdata)
+        if (conflict := conflict_of(self._afr, child, ModeMarker.read(xdata), root.members)) is not None:
+            member.heard = True
+            self._exclude(child, conflict)
+            self._afr.graph.node_changed()
+            return
         if self._learn_member_order(child, root.members):
             for each in (child, *self._members.identities):
                 self.probe(each)
@@ -324,14 +335,18 @@ class MembershipMonitor:
             self._channels[child].volume_id = volume_id
         news = self._afr.unclean.learn(child, bool(xdata.get(SUSPECT_KEY)))
         news |= self._confirm(child)
+        was_marked, member.marked_strict = member.marked_strict, ModeMarker.read(xdata) is not None
+        news |= was_marked != member.marked_strict
         if self.checking:
             news |= (root.resync is None) != (member.resync is None) or root.predecessors != member.predecessors
             member.resync = root.resync
             self._members.refresh()
             news |= self._learn_superblock(member, root)
             news |= member.rolled_back != member.is_rejected(Reject.ROLLED_BACK)
+        elif member.superblock is None:  # it had a mode marker
+            member.superblock, news = Superblock(), True
         # Identities are written only while no probe is in flight, so the last reply must trigger that in any case.
-        if news or (self.settled and (self._next_write or self._lost_identity())):
+        if news or (self.settled and (self._deferred or self._next_write or self._lost_identity())):
             self._decide(better=True)
         elif self.settled:
             self._afr.graph.node_changed()
@@ -398,7 +413,8 @@ class MembershipMonitor:
         `better` means that a child connected or reported new state, so operations that failed may now succeed.
         """
         afr, members = self._afr, self._members
-        if self._waits_for_others():
+        self._deferred &= not self.settled
+        if self._deferred or self._waits_for_others():
             self._explain()
             return
         if self.checking:
@@ -406,6 +422,13 @@ class MembershipMonitor:
             self._used.add(members, admission.admitted)
         else:
             admission = Admission(frozenset(members.identities))
+        if afr.strict_writes:
+            if self._marking_due(admission):
+                self._deferred = True
+                if self.settled:
+                    self._converse(self._mark_if_empty())
+                return
+            admission = without_unconverted(admission, members)
         self._first_use, self._next_write = admission.first_use, admission.write
         members.apply(admission)
         if admission.write is None or members.active != admission.admitted:  # a new mirror is not reported as down
@@ -436,6 +459,35 @@ class MembershipMonitor:
             self._timing_startup = True
             self._afr.tasks.start_daemon(self._end_startup_wait())
         return True
+
+    # --- marking an empty volume as strict ---------------------------------------------------------------------------
+
+    def _marking_due(self, admission: Admission) -> bool:
+        """Return whether a replica lacks the mode marker, although all are present and need no heal."""
+        members = self._members
+        has_all = admission.write is not None or len(admission.admitted) == len(self._afr.replicas.keys.pending)
+        is_idle = self._afr.state is not Link.UP and not any(each.blames_peers or each.resync for each in members)
+        return self._may_mark and has_all and is_idle and not all(each.marked_strict for each in members)
+
+    def _mark_if_empty(self) -> Conversation:
+        """Mark all replicas if none has a file, and probe them again. The files may be from a client that was first."""
+        afr, call, child = self._afr, Call(pid=INTERNAL_PID), 0
+        self._writing = object()
+        try:
+            for child in range(len(afr.children)):
+                if not (yield from is_empty(afr.children[child], call)):
+                    break
+            else:
+                for child in range(len(afr.children)):
+                    yield from _store_on_root(afr.children[child], ModeMarker(Mode.STRICT, afr.name).xattrs)
+            self._may_mark = False
+        except Exception as error:
+            if self._members[child].connected:
+                self._exclude(child, self._fault(child, Reject.UNWRITABLE, error))
+        for each in self._members.identities:
+            self.probe(each)
+        self._writing = None
+        self._decide(better=True)
 
     # --- writing identities ------------------------------------------------------------------------------------------
 
@@ -468,22 +520,13 @@ class MembershipMonitor:
         """Write an identity to a child's root and sync it. A child that lost it in a power cut would be rejected."""
         afr, token = self._afr, object()
         self._writing, pending = token, afr.replicas.keys.pending
-        node, call, root = afr.children[child], Call(pid=INTERNAL_PID), Fd(ROOT_GFID, is_dir=True)
         stored = Identity(identity.own, self._order.in_stored_order(identity.everyone))
         values = superblock.encode(afr.name, identity=stored, members=self._order.in_stored_order(pending))
         if rules := afr.wanted_copies.stamp(pending):
             values |= superblock.encode(afr.name, replica_rules=rules)
         fault, code = None, None
         try:
-            yield node.setxattr(call, ROOT_LOC, values, flags)
-            yield node.opendir(call, ROOT_LOC, root)
-            try:
-                yield node.fsyncdir(call, root)
-            except OSError as error:
-                if error.errno not in NEVER_SYNCED:
-                    raise
-            finally:
-                node.release(root)
+            yield from _store_on_root(afr.children[child], values, flags)
         except Exception as error:
             fault, code = self._fault(child, Reject.UNWRITABLE, error), getattr(error, "errno", None)
         if self._writing is not token:
@@ -494,7 +537,7 @@ class MembershipMonitor:
         elif fault is None or code == errno.EEXIST:  # read it back: if another client wrote first, its value wins
             self._channels[child].written = identity
             self.probe(child)
-        elif code in REFUSALS:
+        elif code in REFUSALS and not afr.strict_writes:
             self._stop_checking(child, fault.error)
             self._decide(better=True)
         else:
@@ -616,6 +659,20 @@ class MembershipMonitor:
             return
         future = self._afr.tasks.coming(awaited)
         future.when_settled(partial(self._converse, conversation, future))
+
+
+def _store_on_root(node: Translator, values: Mapping[str, bytes], flags: int = 0) -> Conversation:
+    """Set xattrs on a child's root, and sync it."""
+    call, root = Call(pid=INTERNAL_PID), Fd(ROOT_GFID, is_dir=True)
+    yield node.setxattr(call, ROOT_LOC, values, flags)
+    yield node.opendir(call, ROOT_LOC, root)
+    try:
+        yield node.fsyncdir(call, root)
+    except OSError as error:
+        if error.errno not in NEVER_SYNCED:
+            raise
+    finally:
+        node.release(root)
 
 
 def _resume(conversation: Conversation, answer: ReplyFuture[Any]) -> Awaitable[Any]:

@@ -26,6 +26,7 @@ from volgraph.graph.status.diagnosis import causes, diagnose
 from volgraph.translators.cluster.merge import prepare_merge
 from volgraph.translators.common.cluster import synced
 from volgraph.translators.common.missed_changes import NOTHING
+from volgraph.translators.common.strict_mode import Mode, ModeMarker
 from volgraph.translators.storage.changelog import AFR_PREFIX
 
 from .. import superblock
@@ -45,6 +46,7 @@ from ..scan import find_on, probe, visit_objects, walk
 from ..superblock import NO_ID, Identity, Superblock, Tombstones
 from .admission import agreeing, is_on_no_list, was_removed
 from .clients import require_known_to_all, require_used_by_none, warn_of_first_release
+from .mode import RESIZE, require_matching_mode
 from .monitor import MembershipMonitor
 from .outdated import OlderDisk, ResyncMarkers, last_use
 from .state import Member, Reject, State
@@ -287,6 +289,7 @@ async def accept(
     child = next((member.index for member in members if member.name == name), None)
     if child is None:
         raise fail(errno.EINVAL, f"{afr.name} has no child '{name}'")
+    require_matching_mode(afr)
     others = _resync_sources(afr, child)
     await _require_acceptable(afr, child, others, join)
     lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:accept"
@@ -429,6 +432,9 @@ async def _write_lists(
             **(own_fields if each == child else {}),
             sync=True,
         )
+    if afr.strict_writes:
+        await afr.children[child].setxattr(afr.replicas.own_call(), ROOT_LOC, ModeMarker(Mode.STRICT, afr.name).xattrs)
+        await synced(afr.children[child])
 
 
 async def report_possible_loss(afr: ReplicaSet, remaining: Collection[int], on: Collection[int]) -> None:
@@ -466,12 +472,15 @@ def _resync_sources(afr: ReplicaSet, child: int) -> frozenset[int]:
     silent = [each for each in members if each.index not in identities and not is_on_no_list(each.index, current)]
     if silent:
         problems = _problems_of(afr.children[silent[0].index])  # a read-only disk is present and has its files
+        lost = f"only if {silent[0].name} is lost for good"
         raise refusal(
             errno.ENOTCONN,
             f"{afr.name}: {name} cannot be accepted without {', '.join(each.name for each in silent)}, which may have "
             "newer files",
             *_remedies(each for each in problems if each.code == Code.READ_ONLY),
-            Remedy.run(f"only if {silent[0].name} is lost for good", "forget", silent[0].name),
+            Remedy(f"{lost}, give it an empty directory too")
+            if afr.strict_writes
+            else Remedy.run(lost, "forget", silent[0].name),
         )
     others = agreeing({each: identity for each, identity in current.items() if each != child}, members.online)
     if not others:
@@ -594,11 +603,14 @@ def require_removable(afr: ReplicaSet, name: str) -> int:
     was refused.
 
     EINVAL: there is no such replica. EBUSY: it is online. ENOTCONN: another child is down and would keep blaming it.
-    EPERM: it is a brick of a GlusterFS cluster.
+    EPERM: it is a brick of a GlusterFS cluster, or the mirror has `strict-writes`.
     """
+    if afr.strict_writes:
+        raise refusal(errno.EPERM, f"{name} cannot be forgotten while {afr.name} uses strict-writes", *RESIZE)
     if name not in afr.replicas.names:
         raise fail(errno.EINVAL, f"{afr.name} has no replica '{name}': it has {', '.join(afr.replicas.names)}")
     replica, members = afr.replicas.names.index(name), afr.replicas.members
+    require_matching_mode(afr, leaving=replica)
     remote = find(afr.children[replica], Remote) if replica < len(members) else None
     if remote is not None and remote.replace_command:
         fact = f"{name} cannot be forgotten: glusterd would start it again, and its old files would count as good"

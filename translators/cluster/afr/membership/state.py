@@ -108,10 +108,27 @@ class Reject(StrEnum):
     """Its UUID could not be stored."""
     BUG = "bug"
     """A translator raised an exception that is not an `OSError`."""
+    UNCONVERTED = "unconverted"
+    """The spec has `strict-writes`, and the brick has no mode marker."""
+    STRICT = "strict-writes"
+    """The brick has that mode, and the spec does not."""
+    CONVERTING = "converting"
+    """A conversion between the modes is running, or was interrupted."""
+    RENAMED = "renamed"
+    """Its mode marker names another mirror."""
+    RESIZED = "resized"
+    """It has a mode marker, and the spec adds or omits a replica."""
+    UNKNOWN_MODE = "unknown-mode"
+    """Its mode marker cannot be decoded."""
+    NOT_A_BRICK = "not-a-brick"
+    """The spec has `strict-writes`, which the volume behind this child's server does not support."""
 
 
-FAULTS = frozenset((Reject.UNREADABLE, Reject.UNWRITABLE, Reject.BUG))
-"""The reasons that come from failed I/O and not from admission. They last until a probe succeeds."""
+MODE_CONFLICTS = frozenset(
+    (Reject.STRICT, Reject.CONVERTING, Reject.RENAMED, Reject.RESIZED, Reject.UNKNOWN_MODE, Reject.NOT_A_BRICK)
+)
+FAULTS = frozenset((Reject.UNREADABLE, Reject.UNWRITABLE, Reject.BUG, *MODE_CONFLICTS))
+"""The reasons that come from a probe or a write and not from admission. They last until a probe succeeds."""
 
 
 @frozen
@@ -120,7 +137,7 @@ class Rejection:
     peer: int | None = None
     """The other replica involved, if any."""
     error: str = ""
-    """For one of the `FAULTS`, the text of the error."""
+    """For one of the `FAULTS`, the text of the error. For `RENAMED`, the stored name."""
 
 
 @frozen
@@ -172,6 +189,8 @@ class Member:
     # Inputs of admission.
     superblock: Superblock | None = None
     """From the last probe, with the identity in spec order. None until a probe on this connection has succeeded."""
+    marked_strict: bool = False
+    """Whether the root of that superblock has the marker of `strict-writes`."""
     unconfirmed_by: set[int] = field(factory=set)
     """After it has returned, the peers that must be probed again first. They may know that it was replaced."""
     seen: Sighting | None = None

@@ -177,6 +177,8 @@ class Brick:
     index: DiskIndex
     links: bool
     privileged: bool
+    is_strict: bool = field(init=False, default=False)
+    """Whether the format file marks it as a replica of a mirror with `strict-writes`."""
     read_only: OSError | None = None
     ballast: Ballast = field(init=False)
     marks: XattrWriter = field(init=False)

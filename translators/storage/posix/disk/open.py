@@ -121,6 +121,8 @@ log = logging.getLogger("volgraph.posix")
 
 MODE_FILE = b"volgraph.metadata"
 """The file that records the brick's metadata mode: `xattr` or `sidecar`."""
+STRICT_WORD = " strict-1"
+"""Follows the metadata mode while the root may have a `ModeMarker`. Earlier releases refuse such a brick."""
 
 NO_SYMLINKS = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS))
 """The errors of file systems without symlinks."""
@@ -326,7 +328,10 @@ def _assemble_brick(
     disk: Disk, root_fd: int, fd: int, owner: Owner, metadata: InodeMetadata, index: DiskIndex, links: bool
 ) -> Brick:
     device, privileged = disk.fstat(root_fd).st_dev, os.geteuid() == 0
-    return Brick(disk, root_fd, fd, device, owner, metadata, index, links, privileged)
+    brick = Brick(disk, root_fd, fd, device, owner, metadata, index, links, privileged)
+    with suppress(FileNotFoundError):
+        brick.is_strict = _read_mode_file(disk, fd).endswith(STRICT_WORD)
+    return brick
 
 
 def _root(disk: Disk, directory: str, volume_id: str | None, undo: ExitStack) -> int:
@@ -577,7 +582,7 @@ def _recorded_mode(disk: Disk, root_fd: int, fd: int) -> str:
     A brick created by GlusterFS has no record and uses `xattr`.
     """
     try:
-        file = disk.open(MODE_FILE, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=fd)
+        mode = _read_mode_file(disk, fd).removesuffix(STRICT_WORD)
     except FileNotFoundError:
         handle = handle_name(ROOT_GFID)
         with suppress(FileNotFoundError):
@@ -585,10 +590,6 @@ def _recorded_mode(disk: Disk, root_fd: int, fd: int) -> str:
             return "xattr"
         known = InodeMetadata(disk).get(ROOT_GFID, itself(root_fd), GFID_KEY)
         return "" if known is None else "xattr"
-    try:
-        mode = disk.pread(file, 16, 0).decode(errors="replace").strip()
-    finally:
-        disk.close(file)
     if mode not in ("xattr", "sidecar"):
         raise refusal(errno.EINVAL, f".glusterfs/{MODE_FILE.decode()} contains '{mode}' instead of xattr or sidecar")
     return mode
@@ -598,6 +599,28 @@ def _record_mode(disk: Disk, fd: int, mode: str) -> None:
     with suppress(FileNotFoundError):
         disk.stat(MODE_FILE, dir_fd=fd, follow_symlinks=False)
         return
+    _write_mode_file(disk, fd, mode)
+
+
+def record_strict(brick: Brick, is_strict: bool) -> None:
+    """Durably add or remove `STRICT_WORD`. It is added before the root's marker, and removed after it."""
+    if is_strict != brick.is_strict:
+        disk = brick.disk
+        disk.fsync(brick.root_fd)
+        brick.metadata.sync()
+        _write_mode_file(disk, brick.fd, _recorded_mode(disk, brick.root_fd, brick.fd) + STRICT_WORD * is_strict)
+        brick.is_strict = is_strict
+
+
+def _read_mode_file(disk: Disk, fd: int) -> str:
+    file = disk.open(MODE_FILE, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=fd)
+    try:
+        return disk.pread(file, 64, 0).decode(errors="replace").strip()
+    finally:
+        disk.close(file)
+
+
+def _write_mode_file(disk: Disk, fd: int, mode: str) -> None:
     fresh = MODE_FILE + b".new"
     file = disk.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600, dir_fd=fd)
     try:

@@ -12,6 +12,7 @@ from volgraph.graph._attrs import define
 from volgraph.graph.xdata import BASELINE_KEY, HANDLE_TIME_KEY, MISSED_KEY, NAMELESS_KEY, PATH_KEY, SUSPECT_KEY
 from volgraph.translators.common.nameless import requested_gfid
 from volgraph.translators.common.parking import Request
+from volgraph.translators.common.strict_mode import MODE_KEY
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage.base import (
     check_trust,
@@ -30,6 +31,7 @@ from volgraph.translators.storage.permissions import ACCESS
 from ..disk import access_checks
 from ..disk.access_checks import retry_with_owner_access
 from ..disk.index import counting, setting
+from ..disk.open import record_strict
 from ..disk.paths import Found, Where
 from ..disk.recovery import drop_nameless, nameless_page
 from ..lifecycle import PosixLifecycle
@@ -128,6 +130,8 @@ class XattrFops:
         check_xattr_flags(flags)
         if call.uid:
             access_checks.check_set_xattrs(self.node.brick, call, at, wanted)
+        if MODE_KEY in wanted and gfid == ROOT_GFID:
+            record_strict(self.node.brick, True)
         marks = self.node.brick.marks
         with marks.reserving(call, self.node.mirrors, gfid, at, wanted):
             marks.set(gfid, at, wanted, flags)
@@ -159,7 +163,13 @@ class XattrFops:
             access_checks.check_set_xattrs(self.node.brick, call, at, (name,))
         if not is_visible_xattr(name):
             raise fail(errno.EOPNOTSUPP, name)
-        self.node.brick.marks.remove(gfid, at, name)
+        brick = self.node.brick
+        if name == MODE_KEY and gfid == ROOT_GFID and brick.is_strict:
+            if brick.metadata.get(gfid, at, name) is not None:  # a crash may have left only the format file marked
+                brick.marks.remove(gfid, at, name)
+            record_strict(brick, False)
+        else:
+            brick.marks.remove(gfid, at, name)
         return Acknowledged()
 
     # --- xattrop -----------------------------------------------------------------------------------------------------

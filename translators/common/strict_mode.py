@@ -1,0 +1,106 @@
+"""The stored mode of a mirror with `strict-writes`, and the stacks that can be its replicas.
+
+A client that follows the default rules would change copies without changing their terms. Three checks prevent that:
+
+- Each brick root has a `ModeMarker`, and a mirror rejects a replica whose marker disagrees with its spec.
+- A posix brick with the marker extends its format file, so that earlier releases cannot open or serve it.
+- The server of such a brick refuses clients that do not check the marker.
+"""
+
+from __future__ import annotations
+
+import os
+from abc import ABC, abstractmethod
+from enum import IntEnum, StrEnum
+from typing import NamedTuple
+
+from volgraph.graph import Translator, Xdata
+from volgraph.graph.placement import Placement, placement_of
+
+# --- the marker -------------------------------------------------------------------------------------------------------
+
+MODE_KEY = "trusted.afr.volgraph-mode.volgraph-milestone"
+"""It lacks the mirror's name, so that a renamed mirror finds it. The suffix shows bricks that it is not a counter."""
+VERSION = 1
+
+
+class Mode(IntEnum):
+    UNKNOWN = 0
+    """The marker is damaged, or is from a later release."""
+    CONVERTING = 1
+    STRICT = 2
+
+
+class ModeMarker(NamedTuple):
+    """The xattr `MODE_KEY` of a brick root. A brick that follows the default rules has none."""
+
+    mode: Mode
+    mirror: str = ""
+
+    @property
+    def xattrs(self) -> dict[str, bytes]:
+        return {MODE_KEY: bytes((VERSION, self.mode)) + os.fsencode(self.mirror)}
+
+    @classmethod
+    def read(cls, xattrs: Xdata | None) -> ModeMarker | None:
+        if (value := (xattrs or {}).get(MODE_KEY)) is None:
+            return None
+        for mode in (Mode.CONVERTING, Mode.STRICT):
+            if isinstance(value, bytes) and value.startswith(bytes((VERSION, mode))):
+                return cls(mode, os.fsdecode(value[2:]))
+        return cls(Mode.UNKNOWN)
+
+
+class ModeUser:
+    """A cluster that may store the marker on its children. Its protocol clients declare that to their servers."""
+
+    strict_writes: bool
+
+
+# --- eligible replicas ------------------------------------------------------------------------------------------------
+
+
+class BrickKind(StrEnum):
+    OTHER = "other"
+    """Anything but a brick that supports the mode."""
+    PLAIN = "plain"
+    STRICT = "strict"
+    """A brick that has a marker."""
+
+
+class BrickEndpoint(ABC):
+    """A brick, or a client of a server that may export one."""
+
+    @property
+    @abstractmethod
+    def brick_kind(self) -> BrickKind:
+        """What the node stores on, as known without I/O. It is valid only while the node is up."""
+
+
+def endpoint_of(node: Translator) -> Translator:
+    """Return the first node, from this one down, that has no children or several."""
+    while len(node.below) == 1:
+        (node,) = node.below
+    return node
+
+
+def kind_of(replica: Translator) -> BrickKind:
+    endpoint = endpoint_of(replica)
+    return endpoint.brick_kind if isinstance(endpoint, BrickEndpoint) else BrickKind.OTHER
+
+
+def obstacle_in(replica: Translator) -> Translator | None:
+    """Return the topmost node that makes a stack ineligible, or None. What a server exports is checked on connecting.
+
+    A wrapper counts as transparent unless it declares otherwise: by a placement, a lost capability, or its base class.
+    """
+    if len(replica.below) != 1:
+        return None if isinstance(replica, BrickEndpoint) else replica
+    from ..base.block_transform import BlockTransform  # imported late: most replicas have no wrapper
+    from ..performance.pass_through import OptIn
+
+    alters_data = isinstance(replica, BlockTransform) or (isinstance(replica, OptIn) and replica.active)
+    keeps_state = replica.children_allowed != (1, 1) or placement_of(replica) != Placement()
+    if alters_data or keeps_state or replica.loses or replica.has_other_users:
+        return replica
+    return obstacle_in(replica.below[0])
