@@ -26,6 +26,7 @@ nav:
           - guide/fsspec.md
       - Running a volume:
           - guide/servers.md
+          - guide/strict-writes.md
           - guide/unify.md
           - guide/offsite.md
           - guide/encryption.md

@@ -496,6 +496,12 @@ class Graph(RetiredOptions):
         """Make this graph's `node_changed` wake the tasks that wait in the other one, too."""
         self._watchers = other._watchers
 
+    def regroup(self, top: Translator) -> Graph:
+        """Before the start: return a graph of a new node whose children are from this one, which becomes unusable."""
+        for node in self.nodes:
+            node._graph, node.parents = None, []
+        return Graph(top, self.seams)
+
     def replace_top(self, node: Translator) -> None:
         """Before the start: put a running node of another graph in the place of the top, over the same children."""
         node.children = self.top.children

@@ -10,6 +10,7 @@ Every exported name is imported on first use, which keeps `import volgraph` fast
     sync, fsspec, upath    the same API for blocking code, fsspec and universal_pathlib
     trash                  listing, restoring and emptying the trash
     admin                  health, heals and membership changes
+    conversion             changing a mirror to or from `strict-writes`
     sharing                one local volume used by several processes
     fuse, daemon           `volgraph mount`; the background work of `volgraph keep` and `volgraph serve`
     command, cli, demo     the command line
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from . import graph, testing, translators, volspec
     from .admin.health import Health
     from .connecting import connect, connect_sync, open_sync
+    from .conversion import convert
     from .graph import (
         Call,
         Capability,
@@ -59,6 +61,7 @@ _HOMES = {
     **dict.fromkeys(("Call", "Capability", "Done", "ReadyReply", "Fd", "Gfid", "Graph", "Iatt", "Loc"), ".graph"),
     **dict.fromkeys(("ProtocolError", "Seams", "Translator", "fail", "link", "option"), ".graph"),
     **dict.fromkeys(("connect", "connect_sync", "open_sync"), ".connecting"),
+    "convert": ".conversion",
     "open": ".opening",
     "to_spec": ".sharing.export",
     "RestoredItems": ".trash",
@@ -97,6 +100,7 @@ __all__ = [
     "__version__",
     "connect",
     "connect_sync",
+    "convert",
     "fail",
     "graph",
     "link",

@@ -62,6 +62,7 @@ EXIT_CONDITIONS = {
     "show": ("the graph or spec was printed", "the spec has an error or cannot be read"),
     "explain": ("the description was printed", None),
     "new": ("the package was created", "it could not be written"),
+    "convert": ("every mirror has the mode of the spec", "one is in use, unhealthy or could not be converted"),
     "keygen": ("the key file was created", "it exists or could not be written"),
     "ls": ("every path was listed", "one could not be"),
     "tree": ("every directory was listed", "one could not be"),

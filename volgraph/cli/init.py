@@ -38,12 +38,14 @@ from volgraph.graph.status.text import hints, human, lines
 from volgraph.translators.cluster.access import ACL_KEYS, Access
 from volgraph.translators.cluster.merge import prepare_merge, require_mergeable, restricted_mode
 from volgraph.translators.common.mountpoints import may_create, missing_by_fstab
+from volgraph.translators.common.strict_mode import MODE_KEY, ModeUser
 from volgraph.volspec import parse
 from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import YAML_SUFFIXES
 
+from ..admin import without_self_heal
 from ..fuse.mountpoint import usable
-from ..opening import graph_of, started
+from ..opening import graph_of, started, volume_on
 from ..text import quoted
 from ..vfs.bricks import bricks_of, overlaps
 from ..volume import Volume
@@ -58,7 +60,8 @@ from .common import (
     run,
     seconds,
 )
-from .heal import SHOWN, opened_to_heal, progress_shown
+from .convert import convert
+from .heal import SHOWN, progress_shown
 from .heal_output import found_lines, is_left, lines_of, obstacles
 from .init_import import ALL_XATTRS, Import, labels_in, read_bricks, with_namespace
 from .init_specs import Member, SpecFile, Specs, parse_member, with_names, with_ports
@@ -70,6 +73,11 @@ ABOUT = (
     " rewrites the lost spec."
 )
 TREE_MEMBERS_MIN = 4
+STRICT_MEMBERS_MIN = 3
+CONSIDER_STRICT = Remedy(
+    "with --strict, servers may fail or restart in turn without waiting for a heal; to get that now, add"
+    f" `option strict-writes on` to the mirror in {SPEC}"
+)
 ENTRIES_PER_UPDATE = 100
 
 
@@ -84,6 +92,12 @@ def register(commands: Any) -> None:
         action="store_true",
         help="make a tiered tree: a mirror of pairs of consecutive members, in which the server of the first member of"
         " each pair replicates to the second",
+    )
+    shape.add_argument(
+        "--strict",
+        action="store_true",
+        help="make a mirror with strict-writes, which acknowledges a change only when a majority has it; it needs three"
+        " or more members",
     )
     parser.add_argument("--trash", action="store_true", help="keep deleted files in a trash")
     parser.add_argument(
@@ -117,7 +131,7 @@ def register(commands: Any) -> None:
 
 def init(args: argparse.Namespace) -> int:
     if args.resume:
-        if args.members or args.pool or args.tree or args.trash or args.offsite is not None:
+        if args.members or args.pool or args.tree or args.strict or args.trash or args.offsite is not None:
             raise UsageError("init --resume takes the members and the layout from the spec", "give only SPEC")
         _check_mount_point(args.mount, graph_of(args.spec, serve=False))
     else:
@@ -131,6 +145,9 @@ def init(args: argparse.Namespace) -> int:
         if args.offsite is not None and args.mount is None:
             fill = Remedy("a mount or keep fills the off-site replica; without one", ("volgraph", "heal", SPEC))
             print(*hints([fill], SpecWords(_operand(args.spec))))
+        servers = sum(bool(parse_member(text).host) for text in args.members)
+        if servers >= STRICT_MEMBERS_MIN and not (imported or args.pool or args.tree or args.strict):
+            print(*hints([CONSIDER_STRICT], SpecWords(_operand(args.spec))))
         if specs.servers:
             print(*_server_steps(args, specs), sep="\n")
             return 0
@@ -173,7 +190,7 @@ def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member], Import | None]
         *members, target = with_ports([*members, attrs.evolve(parse_member(target), name="remote")])
     else:
         members = with_ports(members)
-    specs = Specs(args.spec)
+    specs = Specs(args.spec, args.strict)
     _check_new_file(args.spec)
     _check_nesting(members, args.spec, args.mount)
     if imported := run(_existing_volume, args, specs, members):
@@ -226,6 +243,10 @@ async def _existing_volume(args: argparse.Namespace, specs: Specs, members: Sequ
     if (args.pool and not imported.is_pool) or (args.tree and imported.is_pool):
         remedy = Remedy(f"to rewrite its lost spec, omit {'--pool' if args.pool else '--tree'}")
         raise refusal(errno.EEXIST, f"{fact}, a {'pool' if imported.is_pool else 'mirror'}", remedy)
+    if args.strict and not imported.is_strict:
+        later = Remedy("then add `option strict-writes on` to the mirror", ("volgraph", "convert", _operand(args.spec)))
+        rewrite = Remedy("to rewrite its lost spec, omit --strict")
+        raise refusal(errno.EEXIST, f"{fact}, which does not use strict-writes", rewrite, later)
     if imported.others or any(each.is_here and _has_files(each.directory) for each in others):
         names = ", ".join(map(str, others))
         rewrite = Remedy(f"to rewrite its lost spec, leave out {names}")
@@ -286,6 +307,8 @@ def _check_arguments(args: argparse.Namespace) -> None:
 
 
 def _check_member_count(args: argparse.Namespace) -> None:
+    if args.strict and len(args.members) < STRICT_MEMBERS_MIN:
+        raise UsageError(f"a mirror with --strict needs at least {STRICT_MEMBERS_MIN} members")
     needed = TREE_MEMBERS_MIN if args.tree else 1 if args.pool or args.trash or args.offsite else 2
     if len(args.members) < needed:
         shape = "tree" if args.tree else "pool" if args.pool else "mirror"
@@ -577,6 +600,7 @@ class Root(NamedTuple):
     """Whether a mirror or a pool has used the member."""
     clusters: frozenset[str] = frozenset()
     """The names that they have stored."""
+    is_strict: bool = False
 
 
 async def _bring_into_use(args: argparse.Namespace) -> bool:
@@ -610,12 +634,21 @@ async def _bring_into_use(args: argparse.Namespace) -> bool:
         except anyio.get_cancelled_exc_class():
             report("interrupted: the volume is incomplete", [_resume(args, "to continue"), caution])
             raise
-    async with opened_to_heal(_with_top(args, cluster.name), args.spec) as volume:
-        try:
-            return await _first_heal(args, volume, [] if used else _replicas_to_fill(nodes, filled))
-        except anyio.get_cancelled_exc_class():
-            report("interrupted: the volume is incomplete", [_resume(args, "to continue")])
-            raise
+    args = _with_top(args, cluster.name)
+    graph, is_strict = without_self_heal(await linked(args, args.spec)), False
+    if isinstance(graph.top, ModeUser):  # only the default rules merge existing files, so the conversion comes last
+        is_strict, graph.top.strict_writes = graph.top.strict_writes, False
+    if not (is_strict and any(root.is_strict for root in roots.values())):
+        async with volume_on(graph, args.wait, args.spec, brief=True) as volume:
+            try:
+                if not await _first_heal(args, volume, [] if used else _replicas_to_fill(nodes, filled)):
+                    if is_strict:
+                        print(*hints([Remedy("to run the commands that resolve it, turn strict-writes off meanwhile")]))
+                    return False
+            except anyio.get_cancelled_exc_class():
+                report("interrupted: the volume is incomplete", [_resume(args, "to continue")])
+                raise
+    return not is_strict or await convert(args) == 0
 
 
 def _with_top(args: argparse.Namespace, name: str) -> argparse.Namespace:
@@ -629,9 +662,8 @@ async def _root_of(args: argparse.Namespace, name: str, directories: Mapping[str
     async with started(await linked(_with_top(args, name), args.spec), args.wait, brief=True) as graph:
         names = {entry.name for entry in await entries_of(graph.top, Call(), ROOT_GFID)}
         xattrs = (await graph.top.lookup(ALL_XATTRS, ROOT_LOC)).xdata or {}
-    return Root(
-        bool(names - NO_FILES), any(key.startswith(CLUSTER_XATTRS) for key in xattrs), frozenset(labels_in(xattrs))
-    )
+    in_use = any(key.startswith(CLUSTER_XATTRS) for key in xattrs)
+    return Root(bool(names - NO_FILES), in_use, frozenset(labels_in(xattrs)), MODE_KEY in xattrs)
 
 
 async def _prepare_replicas(

@@ -29,7 +29,7 @@ from volgraph.translators.storage.changelog import AFR_PREFIX, ARBITER_MARKER
 
 from ..admin.dry_run import as_dry_run
 from ..opening import graph_of, started
-from .init_specs import IDLE, Member, Specs
+from .init_specs import IDLE, STRICT, Member, Specs
 
 # --- reading bricks ---------------------------------------------------------------------------------------------------
 
@@ -156,7 +156,7 @@ class Import:
         """The recorded children that no member matches."""
         self.others = list(others)
         """The members without labels, except for those that replace a missing one."""
-        self.is_pool = self.has_mirror = self.needs_namespace = False
+        self.is_pool = self.has_mirror = self.is_strict = self.needs_namespace = False
         self._specs, self._bricks, self._merge = specs, bricks, merge
         if not any(brick.labels for brick in bricks):  # the first release did not label the disks of a pool
             for brick in bricks:
@@ -236,6 +236,9 @@ class Import:
         return self._specs.main.add("", name, "cluster/unify", {"namespace": namespace}, *children)
 
     def _mirror_options(self, name: str, label: Label, bricks: Sequence[Brick]) -> dict[str, str]:
+        if any(each.is_strict for each in _labels_of(name, bricks).values()):
+            self.is_strict = True
+            return STRICT
         if "" in label.names and any(brick.blamed or brick.has_arbiters for brick in bricks):
             self.gaps[f"{name} has pending counters, but has not recorded the names of its replicas"] = [
                 Remedy("give the replicas their former names, or a stale one will count as current"),

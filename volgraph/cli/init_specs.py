@@ -109,6 +109,7 @@ USER = "volgraph"
 PASSWORD_BYTES = 16
 IDLE = {"health-check-interval": "0"}
 """The options of a pool's bricks, which let idle disks spin down."""
+STRICT = {"strict-writes": "on"}
 NO_EXPIRY = {"keep": "36500d", "max-size": "100%"}
 """The options of an existing trash. The defaults could remove items that its lost limits kept."""
 PRIVATE = "It contains a password, so keep it private. The connection is not encrypted unless you add TLS."
@@ -146,7 +147,8 @@ class SpecFile:
 class Specs:
     """Composes the specs of a new volume. Each method adds nodes, and returns the name of their top."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, strict: bool = False) -> None:
+        self._mirror_options = STRICT if strict else {}
         self.main = SpecFile(path, "Written by `volgraph init`. Do not rename the volumes: the bricks record names.")
         self.servers: list[SpecFile] = []
         """In the order in which to start them."""
@@ -182,7 +184,7 @@ class Specs:
 
     def _top_mirror(self, children: Sequence[str]) -> str:
         comment = "Every file is on every replica. Change files through the volume, never in the directories above."
-        return self.main.add(comment, "mirror", "cluster/afr", {}, *children)
+        return self.main.add(comment, "mirror", "cluster/afr", self._mirror_options, *children)
 
     def _pair(self, name: str, members: Sequence[Member]) -> str:
         """Add an inner mirror. It runs on the server of its first member if that can reach the others."""

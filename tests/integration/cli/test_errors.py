@@ -42,6 +42,7 @@ COMMANDS = {
     "serve": ["{spec}"],
     "mount": ["{spec}", "mnt"],
     "eject": ["{spec}", "brick"],
+    "convert": ["{spec}"],
     "stat": ["{spec}:/f"],
     "cat": ["{spec}:/f"],
     "mkdir": ["{spec}:/new"],
@@ -49,7 +50,7 @@ COMMANDS = {
     "mv": ["{spec}:/f", "{spec}:/g"],
     "cp": ["{spec}:/f", "out"],
 }
-OPENING = [name for name in COMMANDS if name not in ("check", "show")]
+OPENING = [name for name in COMMANDS if name not in ("check", "show", "convert")]
 PATHS = ["ls", "tree", "df", "stat", "cat", "rm", "mv", "cp", "heal", "scrub", "versions"]
 OTHERS = {"init", "completion", "keygen", "restore", "explain", "new", "demo", "unmount", "keep", "trash", "reload"}
 DIAGNOSIS = re.compile(r"\S+\.vol:\d+:\d+: .*")

@@ -30,6 +30,7 @@ from volgraph.graph.healing import HealItem, HealReport
 
 from .afr import Afr
 from .scan import blamed_replicas
+from .strict.conversion import HEAL_FIRST, Converter
 from .superblock import mirror_labels
 
-__all__ = ["Afr", "HealItem", "HealReport", "blamed_replicas", "mirror_labels"]
+__all__ = ["HEAL_FIRST", "Afr", "Converter", "HealItem", "HealReport", "blamed_replicas", "mirror_labels"]

@@ -43,20 +43,21 @@ def conflict_of(afr: ReplicaSet, child: int, marker: ModeMarker | None, member_l
         return Rejection(Reject.NOT_A_BRICK)
     if marker is None:
         return None
-    if marker.mode is Mode.UNKNOWN:
-        return Rejection(Reject.UNKNOWN_MODE)
-    if marker.mirror != afr.name:
-        return Rejection(Reject.RENAMED, error=marker.mirror)
-    if is_resized(afr.replicas.keys.pending[: len(afr.children)], member_list):
-        return Rejection(Reject.RESIZED)
+    if conflict := conflict_with(marker, afr.name, afr.replicas.keys.pending[: len(afr.children)], member_list):
+        return conflict
     if marker.mode is Mode.CONVERTING:
         return Rejection(Reject.CONVERTING)
     return None if afr.strict_writes else Rejection(Reject.STRICT)
 
 
-def is_resized(pending: Sequence[str], member_list: Sequence[str]) -> bool:
-    """Return whether a spec with these pending keys adds to a stored member list, or omits some of it."""
-    return len(member_list) not in (0, len(pending)) or bool(MemberOrder.of(pending, member_list).unconfigured)
+def conflict_with(marker: ModeMarker, name: str, pending: Sequence[str], members: Sequence[str]) -> Rejection | None:
+    """Return why a spec with this mirror name and these pending keys cannot even convert a marked brick, or None."""
+    if marker.mode is Mode.UNKNOWN:
+        return Rejection(Reject.UNKNOWN_MODE)
+    if marker.mirror != name:
+        return Rejection(Reject.RENAMED, error=marker.mirror)
+    is_resized = len(members) not in (0, len(pending)) or MemberOrder.of(pending, members).unconfigured
+    return Rejection(Reject.RESIZED) if is_resized else None
 
 
 def remedies_for(rejection: Rejection, name: str, others_serve: bool) -> Sequence[Remedy]:

@@ -107,7 +107,7 @@ class MembershipMonitor:
         self._next_write: tuple[int, Identity, int] | None = None
         """`_first_use` and `_next_write` are from the last `Admission`."""
         self._may_mark = afr.strict_writes
-        """Whether this client has yet to try marking an empty volume as strict."""
+        """Whether this client may mark an empty volume as strict: once, and only before it has used the volume."""
         self._deferred = False
         """Whether admission must be decided again once the monitor is `settled`."""
         self._seen_uuid = False
@@ -423,6 +423,7 @@ class MembershipMonitor:
         else:
             admission = Admission(frozenset(members.identities))
         if afr.strict_writes:
+            self._may_mark &= afr.state is not Link.UP
             if self._marking_due(admission):
                 self._deferred = True
                 if self.settled:
@@ -466,7 +467,7 @@ class MembershipMonitor:
         """Return whether a replica lacks the mode marker, although all are present and need no heal."""
         members = self._members
         has_all = admission.write is not None or len(admission.admitted) == len(self._afr.replicas.keys.pending)
-        is_idle = self._afr.state is not Link.UP and not any(each.blames_peers or each.resync for each in members)
+        is_idle = not any(each.blames_peers or each.resync for each in members)
         return self._may_mark and has_all and is_idle and not all(each.marked_strict for each in members)
 
     def _mark_if_empty(self) -> Conversation:
