@@ -19,6 +19,9 @@ A mirror sends `STRICT_KEY` in the xdata of a fop, with a `Request` as its value
 Internal calls use the parking directory through ordinary fops. `readdirp` lists it, and `mkdir`, `mknod` and `symlink`
 create a parked object. `unlink` and `rmdir` without `STRICT_KEY` destroy an entry, which is durable before its gfid is
 used again. `fsyncdir` makes all earlier removals of names durable.
+
+storage/posix *sets aside* what was changed out of band: an entry without a gfid when it is unlinked with `FORCE`,
+whatever its type, and an edited file when it is destroyed.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ UNVERIFIED_INDEX_GFID = Gfid.from_text("8a3c1f52-6d0e-4b7a-9c55-1f2e7d9b4a11")
 RECORD_KEY = "trusted.volgraph.term"
 """The xattr with the term of a copy. If a creation sets it, no crash leaves the object with its gfid but without it.
 
-As an exception, a sidecar that loses power may lose the record of an unsynced creation that was not internal.
+As an exception, a sidecar that loses power may lose the record of an application's new, unsynced file.
 """
 
 
@@ -54,6 +57,8 @@ class Request(IntFlag):
     FORCE = 8
     SPARE_DIRECTORY = 16
     """A rename fails with EBUSY instead of replacing a directory, which the mirror must lock first."""
+    SET_ASIDE = 32
+    """With xattrop: first save a file that was edited or removed out of band, since it is about to be lost."""
 
     @property
     def xdata(self) -> dict[str, int]:

@@ -194,6 +194,7 @@ def check_internal(call: Call, subject: object) -> None:
 # --- requests of a mirror with strict-writes (see `common.parking`) ---------------------------------------------------
 
 _ALL_REQUESTS = sum(Request)
+_INTERNAL_REQUESTS = int(Request.FORCE | Request.VERIFY | Request.SET_ASIDE)
 
 
 def strict_request(call: Call) -> Request | None:
@@ -204,7 +205,7 @@ def strict_request(call: Call) -> Request | None:
     if not isinstance(value, int) or not 0 <= value <= _ALL_REQUESTS:
         raise fail(errno.EINVAL, STRICT_KEY)
     request = Request(value)
-    if Request.FORCE in request or Request.VERIFY in request:
+    if value & _INTERNAL_REQUESTS:
         check_internal(call, STRICT_KEY)
     return request
 

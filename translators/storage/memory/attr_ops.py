@@ -284,7 +284,9 @@ def _join(
         _store(node, inode, wanted)
     if request and Request.SYNC_AFTER in request:
         node.store.persist(inode)
-    if request and Request.VERIFY in request:
+    if request and Request.VERIFY in request and node.store.is_unverified(inode):
+        if inode.is_file:
+            node._stamps.put(inode.gfid, inode)  # the power loss may have dropped its latest stamp
         node.store.verify(inode)
     post = inode.iatt
     answers = node._answers(call, inode)

@@ -60,6 +60,7 @@ from .disk.lockfile import EjectWatch, Owner, lock_new, unlock_new
 from .disk.open import check_file_system, open_brick
 from .disk.records import StampTable
 from .disk.recovery import sweep
+from .disk.set_aside import DIRECTORY as SET_ASIDE
 from .disk.space import Reserve, percent_or_size
 from .fds import OpenFile, Slot
 
@@ -280,7 +281,19 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
             problems.append(Problem(Code.SUSPECT, self.name, f"{self.name} was in use when its machine went down"))
         if self.brick.reserve.full:
             problems.append(Problem(Code.FULL, self.name, f"{self.name} is full"))
+        problems += self._set_aside_notice()
         return [*problems, self.read_only] if self.read_only else problems
+
+    def _set_aside_notice(self) -> Sequence[Problem]:
+        set_aside = self.brick.set_aside
+        if set_aside.count and not self._on_worker:
+            set_aside.recount()
+        if not set_aside.count:
+            return ()
+        directory = os.path.join(self.directory, ".glusterfs", SET_ASIDE.decode())
+        message = f"{self.name} has set aside files that were changed directly on the brick: {set_aside.count:,}"
+        remedy = Remedy(f"copy what you need from {directory} into the volume, then remove that directory")
+        return [Problem("set-aside", self.name, message, (remedy,), Impact.NOTICE)]
 
     @property
     def _mkdir(self) -> Remedy:

@@ -218,7 +218,7 @@ async def test_force_and_parking_directory_need_internal_call(brick: Translator)
         with fails(errno.EPERM):
             await refused()
     with fails(errno.EINVAL):
-        await brick.link(INTERNAL.with_xdata({STRICT_KEY: 16}), Loc(A), at(b"a"))
+        await brick.link(INTERNAL.with_xdata({STRICT_KEY: 1 << 20}), Loc(A), at(b"a"))
 
 
 @pytest.mark.parametrize("mode", [0o555, 0])

@@ -5,25 +5,24 @@ from __future__ import annotations
 import errno
 import logging
 import stat as mode_bits
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import pairwise
 from typing import NamedTuple
 
-from volgraph.graph import ROOT_GFID, Fd, Gfid, Iatt, Loc, NewAttributes, fail
-from volgraph.graph.helpers import read_in_full
+from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, XattropKind, fail
+from volgraph.graph.helpers import entries_of, read_in_full
 from volgraph.graph.runtime.concurrency import open_window, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.sparse import next_data
-from volgraph.graph.xdata import STRICT_KEY
+from volgraph.graph.xdata import CHANGED, DRIFT_KEY, STRICT_KEY
 from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, CopyState, Request, parked_name
 from volgraph.translators.storage.changelog import XATTROP, marked
 
 from ..changelog import ZEROS, Update
 from ..heal.compare import ENTRIES_PER_CALL, PATH_MAX, own_xattrs
 from ..journal import journal_from_above
-from ..listing import list_directory
 from ..read.inspection import ABSENT
 from . import rules
 from .holds import DIRTY_KEY, ONE, Hold, QuorumLost
@@ -43,6 +42,8 @@ class Image(NamedTuple):
     iatt: Iatt
     xattrs: Mapping[str, bytes]
     entries: Mapping[bytes, Iatt]
+    is_edited: bool
+    """The file was changed out of band."""
 
     @property
     def signature(self) -> object:
@@ -68,6 +69,31 @@ async def park(hold: Hold, replica: int, name: bytes, is_dir: bool) -> None:
     where = hold.afr.name, name, hold.gfid.text, hold.afr.replicas.name_of(replica)
     log.info("%s: removing the entry %r of %s on %s: the volume does not have it there", *where)
     await hold.ask(replica, lambda node: node.rmdir(call, loc) if is_dir else node.unlink(call, loc))
+
+
+async def own_entries(hold: Hold, replica: int) -> dict[bytes, Iatt]:
+    """List one copy of a directory. Entries that were added out of band are set aside, except for `lost+found`."""
+    entries, force = dict[bytes, Iatt](), hold.call.with_xdata(Request.FORCE.xdata)
+
+    async def examine(loc: Loc) -> None:
+        if (found := await find(hold, replica, loc)) is not None:
+            entries[loc.name] = found[0]
+            return
+        where = hold.afr.name, loc.name, hold.gfid.text, hold.afr.replicas.name_of(replica)
+        log.warning("%s: setting aside the entry %r of %s on %s: it was added directly on the brick", *where)
+        await hold.ask(replica, lambda node: node.unlink(force, loc))
+
+    for entry in await hold.ask(replica, lambda node: entries_of(node, hold.call, hold.gfid, True)):
+        if entry.iatt is not None:
+            entries[entry.name] = entry.iatt
+        elif (hold.gfid, entry.name) != (ROOT_GFID, b"lost+found"):
+            await examine(Loc(parent=hold.gfid, name=entry.name))
+    return entries
+
+
+def set_aside(call: Call, gfid: Gfid, node: Translator) -> Awaitable[object]:
+    """Have a brick save its copy of a file, if that was edited or removed out of band."""
+    return node.xattrop(call.with_xdata(Request.SET_ASIDE.xdata), Loc(gfid), XattropKind.ADD_ARRAY, {DIRTY_KEY: ZEROS})
 
 
 async def add_placeholders(hold: Hold) -> None:
@@ -102,14 +128,13 @@ class Copier:
 
     async def image(self, replica: int) -> Image:
         if replica not in self._images:
-            hold, entries = self._hold, []
-            call = self._call.with_xdata({"list-xattr": 1, **Request.PLAIN.xdata})
+            hold = self._hold
+            call = self._call.with_xdata({"list-xattr": 1, DRIFT_KEY: 1, **Request.PLAIN.xdata})
             found = await hold.ask(replica, lambda node: node.lookup(call, hold.loc))
-            if found.iatt.is_dir:
-                entries = await hold.ask(replica, lambda node: list_directory(node, self._call, hold.gfid, True))
-            self._images[replica] = Image(
-                found.iatt, own_xattrs(hold.afr.replicas.keys, found.xdata or {}), dict(entries)
-            )
+            xdata = dict(found.xdata or {})
+            is_edited = xdata.pop(DRIFT_KEY, None) == CHANGED and not CopyState.unpack(xdata.get(STRICT_KEY)).unverified
+            entries = await own_entries(hold, replica) if found.iatt.is_dir else {}
+            self._images[replica] = Image(found.iatt, own_xattrs(hold.afr.replicas.keys, xdata), entries, is_edited)
         return self._images[replica]
 
     async def is_equal(self, replica: int) -> bool:
@@ -133,6 +158,36 @@ class Copier:
                 async for offset in offsets:
                     await window.start(partial(self._copy_block, sink, offset, offset >= old.iatt.size))
         await self._copy_attributes(sink, good, old)
+
+    # --- out-of-band changes ------------------------------------------------------------------------------------------
+
+    async def intact(self, sources: frozenset[int]) -> frozenset[int]:
+        """Return the sources that were probably not changed out of band. The protocol allows any of them."""
+        hold, images = self._hold, dict[int, Image]()
+        for replica in sorted(sources):
+            with suppress(QuorumLost):
+                images[replica] = await self.image(replica)
+        if not hold.is_dir:
+            return frozenset(replica for replica, image in images.items() if not image.is_edited)
+        names = {each: {(name, iatt.gfid) for name, iatt in image.entries.items()} for each, image in images.items()}
+        disputed = {gfid for ours in names.values() for theirs in names.values() for _, gfid in ours - theirs}
+        ranks = {}
+        for replica, ours in names.items():
+            votes = sum(ours == theirs for theirs in names.values())
+            with suppress(QuorumLost):
+                found = [await find(hold, replica, Loc(gfid)) for gfid in sorted(disputed)]
+                named = [iatt for iatt, state in filter(None, found) if not state.parked]
+                # An `rm` leaves fewer objects with a name, and an `mv` advances the ctime of what it moves.
+                ranks[replica] = votes, len(named), -sum(iatt.ctime_ns for iatt in named)
+        best = max(ranks, key=ranks.__getitem__, default=None)
+        return frozenset(replica for replica in ranks if best is not None and names[replica] == names[best])
+
+    async def save_edit(self, sink: int) -> None:
+        hold = self._hold
+        if (await self.image(sink)).is_edited:
+            where = hold.afr.name, hold.gfid.text, hold.afr.replicas.name_of(sink)
+            log.warning("%s: setting aside the copy of %s on %s: it was edited directly on the brick", *where)
+            await hold.ask(sink, partial(set_aside, self._call, hold.gfid))
 
     # --- data ---------------------------------------------------------------------------------------------------------
 

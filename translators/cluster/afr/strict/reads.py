@@ -195,13 +195,17 @@ class Reader:
             if found is None:
                 raise fail(errno.ENOENT, loc.gfid)
             return found
-        entry = Loc(parent=loc.parent, name=loc.name)
+        entry, disputes = Loc(parent=loc.parent, name=loc.name), 0
         for _ in range(LOOKUPS_MAX):
             since = self._now()
             decided = await self._unanimous(asking, loc)
             if decided is None and isinstance(loc, HintedLoc):
                 return await lookup_components(afr, call, loc.hint)
             named, outcomes = decided or await self._read_entry(asking, entry)
+            if decided is None and disputes < 2 and await self._is_disputed(entry, outcomes):
+                if (disputes := disputes + 1) == 2:  # the first time, a change may have been in flight
+                    await afr.heal(entry.parent, full=True)
+                continue
             if named.errno == errno.ENODATA:  # it was added out of band, and is not part of the volume
                 raise fail(errno.ENOENT, loc.name)
             gfid = named.reply.iatt.gfid
@@ -210,6 +214,13 @@ class Reader:
                 found.postparent = named.reply.postparent
                 return found
         raise fail(errno.ESTALE, loc.name)
+
+    async def _is_disputed(self, entry: Loc, outcomes: Outcomes) -> bool:
+        """Return whether only some current copies of a directory have an entry, as after an out-of-band change."""
+        having = {replica for replica, each in outcomes.items() if each.ok}
+        lacking = {replica for replica, each in outcomes.items() if each.errno in (errno.ENOENT, errno.ENODATA)}
+        current = await self.current(Loc(entry.parent)) if having and lacking else frozenset()
+        return bool(current & having and current & lacking)
 
     async def _unanimous(self, call: Call, loc: Loc) -> tuple[Outcome[LookedUp], Outcomes] | None:
         """Look a name up without regard to its directory's state. Return None unless all replicas agree."""

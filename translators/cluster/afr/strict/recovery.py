@@ -257,9 +257,12 @@ class Recovery:
         participants = sources if is_enough else frozenset(hold.seen)
         hold.require_quorum(participants)
         copier = Copier(transaction, hold, self._choose_source(transaction, hold, chosen))
+        intact = await copier.intact(sources & hold.members or sources)
+        if intact and copier.source not in intact:
+            copier.source = min(intact.difference(transaction.failed_before) or intact)
         if intent is not None and hold.gfid == intent.old_parent:
             await self._correct_old_entry(transaction, copier, intent)
-        trusted = hold.members if copier.source in hold.members else {copier.source}
+        trusted = hold.members & intact if copier.source in hold.members & intact else {copier.source}
         equal, sinks = set[int](), set[int]()
         for replica in sorted(participants - trusted):
             with suppress(QuorumLost):
@@ -276,6 +279,8 @@ class Recovery:
                     if step.action is Action.OVERWRITE:
                         self._log_overwrite(hold, copier.source, replica)
                         await copier.overwrite(replica)
+                    elif step.action is Action.FLAG and not (chosen is not None and replica in sources):
+                        await copier.save_edit(replica)  # whoever has chosen among the sources has saved the others
                     elif step.action is Action.STAMP and replica in equal:
                         await copier.align(replica)
                 except QuorumLost:

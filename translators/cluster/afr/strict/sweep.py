@@ -13,12 +13,11 @@ from volgraph.graph.helpers import entries_of
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY
 
-from ..listing import list_directory
 from ..read.inspection import ABSENT
 from ..replica_set import ReplicaSet
 from ..scan import UNDER_CHANGE, find_on
 from . import rules
-from .copying import find, park
+from .copying import find, own_entries, park, set_aside
 from .holds import Seen, ask_each, inspecting
 from .recovery import Recovery
 from .transaction import Holds, Transaction
@@ -169,10 +168,12 @@ class Sweeper:
             hold = transaction[gfid]
             hold.keep_dirty(replica)
             if await find(hold, replica, Loc(parent=PARKING_GFID, name=entries[replica].name)):
-                for name, iatt in await hold.ask(replica, lambda node: list_directory(node, call, gfid)):
+                for name, iatt in (await own_entries(hold, replica)).items():
                     await park(hold, replica, name, iatt.is_dir)
                 await destroy(replica)
 
+        if absent := afr.replicas.up - entries.keys():  # its removal there may have been a mistaken `rm`
+            await ask_each(afr, absent, lambda each: set_aside(call, gfid, afr.children[each]))
         log.debug("%s: destroying %s: no replica has a name for it", afr.name, gfid.text)
         for replica, outcome in (await ask_each(afr, entries, destroy)).items():
             if outcome.errno == errno.ENOTEMPTY:

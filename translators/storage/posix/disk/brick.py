@@ -32,6 +32,7 @@ from .metadata import InodeMetadata
 from .parking import Parking
 from .paths import NOWHERE, READ_DIRECTORY, Found, Place, attempt_if_empty, is_at, itself, link_to, where
 from .records import DiskBaselineTable, DiskChangeJournal, StampTable
+from .set_aside import SetAside
 from .space import Ballast, Reserve
 
 # --- search for directories that were moved out of band ---------------------------------------------------------------
@@ -190,6 +191,7 @@ class Brick:
     directories: Directories = field(init=False)
     moved: MovedDirectories = field(init=False)
     parking: Parking = field(init=False)
+    set_aside: SetAside = field(init=False)
     opens: dict[Gfid, int] = field(factory=dict, init=False)
     """The open count of each file."""
     unlinked: set[Gfid] = field(factory=set, init=False)
@@ -216,6 +218,8 @@ class Brick:
         self.moved = MovedDirectories(self)
         self.parking = Parking(self)
         self.parking.load()
+        self.set_aside = SetAside(self)
+        self.set_aside.recount()
 
     def close(self) -> None:
         """Close the brick and release its lock. Callers must close their own descriptors first."""

@@ -100,7 +100,8 @@ class Creation:
 
     def _check_gfid(self) -> None:
         """Raise EEXIST if the gfid is in use."""
-        if not self.brick.gfid_is_free(self.gfid):
+        is_reusable = RECORD_KEY in self.xattrs and self.gfid in self.brick.opens  # even after an out-of-band `rm`
+        if is_reusable or not self.brick.gfid_is_free(self.gfid):
             raise fail(errno.EEXIST, self.gfid.text)
 
     def _make_by_handle(self) -> Iatt:
@@ -213,7 +214,7 @@ class Creation:
             with brick.metadata.together():
                 self._set_xattrs(at)  # first: an object that is created in place exists once it has its gfid
                 brick.metadata.record(self.gfid, at, st, place, new=True)
-            if call.internal:
+            if call.internal or self.kind == S_IFDIR:
                 brick.metadata.sync()  # otherwise the handle could restore the gfid, without the record
         else:
             brick.metadata.record(self.gfid, at, st, place, new=True)

@@ -264,7 +264,8 @@ class EntryFops:
     @retry_with_owner_access
     def link(self, call: Call, old: Loc, new: Loc) -> ReadyReply[Made]:
         brick = self.node.brick
-        nameless = brick.find_nameless(old.gfid) if not call.uid and call.asked(NAMELESS_KEY) else None
+        may_be_nameless = is_forced(call) or (not call.uid and call.asked(NAMELESS_KEY))
+        nameless = brick.find_nameless(old.gfid) if may_be_nameless else None
         found = nameless or self.objects.found(old)
         parent_fd = self._parent(new)
         if is_forced(call) and found.gfid in brick.parking.names:
@@ -290,6 +291,9 @@ class EntryFops:
         if loc.parent in INDEX_OF_GFID:
             return ReadyReply(self._unlist(call, loc))
         found = self._to_remove(call, loc)
+        if found.gfid == NULL_GFID and is_forced(call):
+            self.node.brick.set_aside.added(found, loc.parent)
+            return ReadyReply(Removed())
         if mode_bits.S_ISDIR(found.st.st_mode):
             raise fail(errno.EISDIR, os.fsdecode(loc.name))
         self.node.brick.reserve.freed()
@@ -301,6 +305,8 @@ class EntryFops:
         parks, xdata = self._plan_removal(call, found, loc, xdata)
         if parks:
             self._park(call, found, loc)
+        elif loc.parent == PARKING_GFID and self.node.brick.set_aside.is_edited(found):
+            self.node.brick.set_aside.edited(found)
         else:
             self._unlink(found, loc)
         return ReadyReply(Removed(pre, Iatt(loc.parent, disk.fstat(parent_fd)) if pre else None, xdata))

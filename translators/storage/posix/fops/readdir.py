@@ -148,6 +148,7 @@ class ListingFops:
     def _named(self, slot: OpenDirectory) -> Iterator[tuple[bytes, int]]:
         """Yield every name with its dirent type."""
         if slot.gfid == PARKING_GFID:
+            self.node.brick.set_aside.recount()  # in worker mode, `diagnose` cannot
             yield from ((name, 0) for name in self.node.brick.parking.names.values())
             return
         if slot.index is not None:

@@ -179,6 +179,8 @@ class XattrFops:
             return ReadyReply(self._xattrop(call, self.objects.copy_at(call, loc), kind, values))
 
         request = strict_request(call)
+        if request and Request.SET_ASIDE in request:
+            self.node.brick.set_aside.nameless(loc.gfid)
         return self._synced(call, self.objects.copy_at(call, loc).gfid, request, apply) if request else apply()
 
     def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
@@ -196,14 +198,25 @@ class XattrFops:
             return self.durability.sync_object(gfid) if flag in request else ReadyReply(None)
 
         def finish(result: Xattrs) -> ReadyReply[Xattrs]:
-            if Request.VERIFY in request:
-                self.node.brick.parking.verify(gfid)
+            brick = self.node.brick
+            if Request.VERIFY in request and brick.parking.is_unverified(gfid):
+                if (found := self.objects.unopened(Fd(gfid))).is_file:
+                    brick.stamps.put(gfid, found.st)  # the power loss may have dropped its latest stamp
+                brick.parking.verify(gfid)
             return ReadyReply(result)
 
-        applied = then(sync(Request.SYNC_BEFORE), lambda _: apply())
+        saved = self._save_edit(call, gfid) if Request.SET_ASIDE in request else ReadyReply(None)
+        applied = then(then(saved, lambda _: sync(Request.SYNC_BEFORE)), lambda _: apply())
         reply = then(applied, lambda result: then(sync(Request.SYNC_AFTER), lambda _: finish(result)))
         self.node.running_changes.track(reply, (call, Loc(gfid)))
         return reply
+
+    def _save_edit(self, call: Call, gfid: Gfid) -> Awaitable[None]:
+        set_aside = self.node.brick.set_aside
+        if not set_aside.is_edited(self.objects.unopened(Fd(gfid))):
+            return ReadyReply(None)
+        with self.objects.anonymous(call, Fd(gfid), os.O_RDONLY) as slot:
+            return self.node.on_thread(slot, set_aside.copy, gfid)
 
     def _fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> ReadyReply[Xattrs]:
         slot = fd.slots.get(self.node)

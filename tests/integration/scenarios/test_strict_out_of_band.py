@@ -1,0 +1,131 @@
+"""With strict-writes, a change made directly on one brick is undone, and what it has added is set aside."""
+
+import os
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+
+import volgraph
+from tests.proofs.power_loss.states import scratch_folder
+from tests.support.cluster.strict_healing import StrictVolume
+from tests.support.storage.bricks import MODES
+from volgraph.testing import FaultInjector
+from volgraph.translators import Afr, Posix
+
+pytestmark = pytest.mark.anyio
+
+TREE = {"d/f": b"f", "d/sub/g": b"g", "e/h": b"h"}
+MISTAKES = {
+    "rm d/f": [],
+    "rm -r d/sub": [],
+    "mv d/f d/x": [],
+    "mv d/f e/": [],
+    "mv d/sub e/": [],
+    "mv d/f e/h": [],
+    "printf new > d/new": [b"new"],
+    "printf new > d/tmp; mv d/tmp d/f": [b"new"],
+    "mkdir d/new; mv d/f d/new/": [b"f"],
+}
+"""Commands on a brick, and the contents that must be set aside."""
+
+
+class PosixVolume(StrictVolume):
+    def run(self, name, command):
+        subprocess.run(["sh", "-ec", command], cwd=self.bricks[name].directory, check=True)
+
+    def tree(self, name):
+        root = Path(self.bricks[name].directory)
+        files = [path for path in root.rglob("*") if ".glusterfs" not in path.parts and path.is_file()]
+        return {str(path.relative_to(root)): path.read_bytes() for path in files}
+
+    def set_aside(self, name):
+        root = Path(self.bricks[name].directory, ".glusterfs/volgraph.set-aside")
+        return sorted(path.read_bytes() for path in root.rglob("*") if path.is_file())
+
+    def edit(self, name, path):
+        self.run(name, f"printf edited > {path}; touch -d tomorrow {path}")
+
+
+@pytest.fixture(params=MODES)
+async def s(request):
+    with tempfile.TemporaryDirectory(dir=scratch_folder()) as scratch:
+        bricks = {
+            name: Posix(f"disk-{name}", directory=tempfile.mkdtemp(dir=scratch), metadata=request.param)
+            for name in "abc"
+        }
+        links = {name: FaultInjector(name, [brick]) for name, brick in bricks.items()}
+        afr = Afr("mirror", [*links.values()], strict_writes=True, self_heal_daemon=False, read_subvolume="a")
+        async with volgraph.open(afr) as vol:
+            for path, contents in TREE.items():
+                await vol.makedirs(os.path.dirname(f"/{path}"), exist_ok=True)
+                await vol.write_bytes(f"/{path}", contents)
+            await afr.rest()
+            yield PosixVolume(vol, afr, links, bricks)
+
+
+@pytest.mark.parametrize("command", MISTAKES)
+@pytest.mark.parametrize("stale", ["", "a", "c"], ids=["healthy", "on sink", "on source"])
+async def test_mistake_on_one_brick_is_undone(s, command, stale):
+    await s.cut(stale)
+    for path in "/d/later", "/e/later":
+        await s.vol.write_bytes(path, b"later")
+    await s.afr.rest()
+    s.run("a", f"sleep 0.02; {command}")  # ctimes have the resolution of a clock tick
+    await s.cut("")
+    assert (await s.vol.heal(full=not stale)).clean
+    assert s.tree("a") == TREE | {"d/later": b"later", "e/later": b"later"}
+    assert set(s.set_aside("a")) >= set(MISTAKES[command])
+    await s.assert_converged()
+    assert Path(s.bricks["a"].directory, "d/f").stat().st_nlink == 2  # the name and the handle
+
+
+async def test_lookup_repairs_removed_file_that_is_open(s):
+    async with await s.vol.open("/d/f", "rb"):
+        s.run("a", "rm d/f")
+        assert await s.vol.read_bytes("/d/f") == b"f"
+        assert s.tree("a") == TREE
+
+
+@pytest.mark.parametrize("stale", "ac", ids=["on sink", "on source"])
+async def test_edit_is_set_aside_and_reported(s, stale, caplog):
+    await s.cut(stale)
+    await s.vol.write_bytes("/d/f", b"newer")
+    await s.afr.rest()
+    s.edit("a", "d/f")
+    await s.cut("")
+    await s.vol.heal()
+    await s.assert_converged()
+    assert (s.tree("a")["d/f"], s.set_aside("a"), s.set_aside("c")) == (b"newer", [b"edited"], [])
+    assert "volgraph.set-aside" in caplog.text
+    assert "set-aside" in await s.codes()
+    s.run("a", "rm -r .glusterfs/volgraph.set-aside")
+    assert "set-aside" not in await s.codes()
+
+
+async def test_sweep_sets_aside_edits_and_additions_in_removed_directory(s):
+    await s.cut("a")
+    await s.vol.unlink("/d/sub/g")
+    await s.vol.rmdir("/d/sub")
+    s.edit("a", "d/sub/g")
+    s.run("a", "printf new > d/sub/new")
+    await s.cut("")
+    await s.vol.heal()
+    await s.assert_converged()
+    assert s.set_aside("a") == [b"edited", b"new"]
+
+
+async def test_file_removed_from_only_online_source_is_set_aside(s):
+    await s.cut("c")
+    await s.vol.write_bytes("/d/later", b"later")
+    await s.cut("b")
+    s.run("a", "rm d/f")
+    await s.vol.heal()
+    assert s.set_aside("a") == [b"f"]
+
+
+async def test_lost_and_found_stays(s):
+    s.run("a", "mkdir lost+found; printf inode > lost+found/12")
+    assert (await s.vol.heal(full=True)).clean
+    assert s.tree("a") == TREE | {"lost+found/12": b"inode"}

@@ -1,0 +1,144 @@
+"""Setting aside what was added, edited or removed out of band, before a mirror with `strict-writes` destroys it.
+
+Each object gets a directory of its own below `DIRECTORY`, and is no longer part of the brick. Only the operator
+removes it from there.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import time
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING
+
+from volgraph.graph import NULL_GFID, Gfid, fail
+from volgraph.graph._attrs import define, field
+from volgraph.graph.xdata import CHANGED
+
+from .handles import sync_directory
+from .paths import NOWHERE, READ_DIRECTORY, Found, link_to
+
+if TYPE_CHECKING:
+    from .brick import Brick
+
+log = logging.getLogger("volgraph.posix")
+
+DIRECTORY = b"volgraph.set-aside"
+COPY_BYTES = 1 << 20
+
+
+@define(eq=False)
+class SetAside:
+    """The objects that one brick has set aside."""
+
+    brick: Brick
+    count: int = field(init=False, default=0)
+
+    def recount(self) -> None:
+        self.count = 0
+        with suppress(OSError):  # usually, there is no such directory
+            self.count = len(self._list(DIRECTORY))
+
+    def _list(self, path: bytes) -> list[bytes]:
+        disk = self.brick.disk
+        fd = disk.open(path, READ_DIRECTORY, dir_fd=self.brick.fd)
+        try:
+            return [os.fsencode(name) for name in disk.listdir(fd)]
+        finally:
+            disk.close(fd)
+
+    def is_edited(self, found: Found) -> bool:
+        """Return whether a file has drifted. A power loss may drop its stamp, so that proves nothing afterwards."""
+        brick, gfid = self.brick, found.gfid
+        return found.is_file and not brick.parking.is_unverified(gfid) and brick.stamps.drift(gfid, found.st) == CHANGED
+
+    def added(self, found: Found, parent: Gfid) -> None:
+        """Move away an entry that has no gfid."""
+        brick = self.brick
+        if brick.metadata.apart and brick.owner.suspect and not brick.owner.swept:
+            raise fail(errno.EAGAIN, "the gfid may yet be restored from a handle")
+        path = os.path.join(brick.handles.path(parent) or b"", found.name)
+        self._detach(self._move(found, found.name, f"{os.fsdecode(path)!r} was added"))
+
+    def edited(self, found: Found) -> None:
+        """Move away a parked file, instead of destroying it."""
+        self._move(found, found.gfid.text.encode(), "a removed file was edited")
+        self.brick.clean_up(found)
+
+    def nameless(self, gfid: Gfid) -> None:
+        """Move away a file of which only the handle is left, if there is one. A crash also leaves such handles."""
+        brick = self.brick
+        if brick.owner.swept and (found := brick.find_nameless(gfid)) is not None:
+            self._move(found, gfid.text.encode(), "a file was removed")
+            brick.remove_leftovers(gfid)
+
+    def copy(self, source: int, gfid: Gfid) -> None:
+        """Save a copy of an edited file. This may run on any thread."""
+        disk, fd, directory = self.brick.disk, self.brick.fd, self._new_directory()
+        path, offset = directory + b"/" + gfid.text.encode(), 0
+        with ExitStack() as undo:
+            undo.callback(disk.rmdir, directory, dir_fd=fd)
+            target = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=fd)
+            undo.callback(disk.unlink, path, dir_fd=fd)
+            try:
+                while data := disk.pread(source, COPY_BYTES, offset):
+                    offset += len(data) if data == bytes(len(data)) else disk.pwrite(target, data, offset)
+                disk.ftruncate(target, offset)
+                disk.fsync(target)
+            finally:
+                disk.close(target)
+            undo.pop_all()
+        self._finish(path, "a file was edited")
+
+    def _new_directory(self) -> bytes:
+        disk, fd = self.brick.disk, self.brick.fd
+        with suppress(FileExistsError):
+            disk.mkdir(DIRECTORY, 0o700, dir_fd=fd)
+        number = self.count
+        while True:
+            number += 1
+            path = b"%s/%s-%d" % (DIRECTORY, time.strftime("%Y-%m-%d").encode(), number)
+            with suppress(FileExistsError):
+                disk.mkdir(path, 0o700, dir_fd=fd)
+                return path
+
+    def _move(self, found: Found, name: bytes, event: str) -> bytes:
+        disk, fd, directory = self.brick.disk, self.brick.fd, self._new_directory()
+        path = directory + b"/" + name
+        try:
+            disk.rename(found.name, path, src_dir_fd=found.dir_fd, dst_dir_fd=fd)
+        except OSError:
+            disk.rmdir(directory, dir_fd=fd)
+            raise
+        self._finish(path, event)
+        return path
+
+    def _finish(self, path: bytes, event: str) -> None:
+        disk, fd = self.brick.disk, self.brick.fd
+        self.count += 1
+        location = os.fsdecode(os.path.join(disk.readlink(link_to(fd)), path))
+        log.warning("%s directly on the brick, and is set aside as %r", event, location)
+        for directory in (os.path.dirname(path), DIRECTORY, b"."):
+            sync_directory(disk, fd, directory)
+
+    def _detach(self, path: bytes) -> None:
+        """Separate the volume's files from a tree that was set aside. With a name there, they would never be parked."""
+        brick, paths = self.brick, [path]
+        while paths:
+            path = paths.pop()
+            with suppress(PermissionError):
+                found = Found(NULL_GFID, brick.fd, path, brick.disk.stat(path, dir_fd=brick.fd, follow_symlinks=False))
+                if found.is_dir:
+                    paths += [path + b"/" + name for name in self._list(path)]
+                elif claim := brick.metadata.claim(found.where, found.st, NOWHERE):
+                    handle = brick.handles.stat(claim[0])
+                    if handle is not None and handle.st_ino == found.st.st_ino:
+                        self._detach_file(claim[0], found)
+
+    def _detach_file(self, gfid: Gfid, found: Found) -> None:
+        if found.st.st_nlink > 2:
+            self.brick.disk.unlink(found.name, dir_fd=found.dir_fd)
+        else:
+            self.brick.clean_up(Found(gfid, found.dir_fd, found.name, found.st, hidden=1))
