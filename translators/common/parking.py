@@ -45,6 +45,14 @@ RECORD_KEY = "trusted.volgraph.term"
 As an exception, a sidecar that loses power may lose the record of an application's new, unsynced file.
 """
 
+STILL_LINKED_KEY = "volgraph-still-linked"
+"""Present in the reply to an unlink or rename if the file that lost a name has another, and so was not parked."""
+
+
+def removal_xdata(gfid: Gfid, is_parked: bool) -> dict[str, bytes | int]:
+    """Return what a reply reports about an object that has lost a name."""
+    return {STRICT_KEY: bytes(gfid)} if is_parked else {STRICT_KEY: bytes(gfid), STILL_LINKED_KEY: 1}
+
 
 class Request(IntFlag):
     PLAIN = 0

@@ -32,9 +32,9 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.features import InlineFile
-from volgraph.graph.xdata import PRE_IMAGE_KEY, STRICT_KEY
+from volgraph.graph.xdata import PRE_IMAGE_KEY
 from volgraph.translators.common.missed_changes import refuse_others
-from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID
+from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID, removal_xdata
 
 from .. import permissions
 from .. import permissions as acls
@@ -398,7 +398,7 @@ def _remove(node: MemoryNode, call: Call, parent: Inode, name: bytes, xdata: Xda
     else:
         inode = parent.names[name]
         node.store.renamed([(parent, name, inode)], node.store.park(parent, name, node._now()))
-        xdata = {**(xdata or {}), STRICT_KEY: bytes(inode.gfid)}
+        xdata = {**(xdata or {}), **removal_xdata(inode.gfid, inode.is_dir or not inode.st.st_nlink)}
     return ReadyReply(Removed(before, parent.iatt, xdata) if call.attributes else Removed(xdata=xdata))
 
 
@@ -442,7 +442,7 @@ def rename(self: MemoryNode, call: Call, old: Loc, new: Loc) -> ReadyReply[Renam
                 self.store.take_away(target, new.name, now, replaced=True)
             else:
                 come += self.store.park(target, new.name, now)
-                xdata = {**(xdata or {}), STRICT_KEY: bytes(replaced.gfid)}
+                xdata = {**(xdata or {}), **removal_xdata(replaced.gfid, replaced.is_dir or not replaced.st.st_nlink)}
         _move(inode, source, target, old.name, new.name, now)
         self.store.renamed(gone, come)
     if not call.attributes:

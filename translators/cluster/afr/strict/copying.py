@@ -25,7 +25,7 @@ from ..heal.compare import ENTRIES_PER_CALL, PATH_MAX, own_xattrs
 from ..journal import journal_from_above
 from ..read.inspection import ABSENT
 from . import rules
-from .holds import DIRTY_KEY, ONE, Hold, QuorumLost
+from .holds import DIRTY_KEY, ONE, Hold, QuorumLost, ask_each, inspecting, seen_in
 from .rules import Action, Record
 from .transaction import Transaction
 
@@ -97,7 +97,15 @@ def set_aside(call: Call, gfid: Gfid, node: Translator) -> Awaitable[object]:
 
 
 async def add_placeholders(hold: Hold) -> None:
-    """Create a directory, parked and partial, on the locked replicas that lack it."""
+    """Create a directory, parked and partial, on the locked replicas that lack it.
+
+    The recovery of its parent may have added a placeholder since the lock was taken.
+    """
+    afr, asking = hold.afr, inspecting(hold.afr, hold.call)
+    found = await ask_each(afr, hold.live - hold.seen.keys(), lambda each: hold.node(each).lookup(asking, hold.loc))
+    for replica, seen in seen_in(afr, found, hold.gfid).items():
+        if replica in hold.live:
+            hold.seen[replica] = seen
     call = hold.call.with_xdata({"gfid-req": hold.gfid, **PLACEHOLDER_XATTRS})
     name = parked_name(hold.gfid, ROOT_GFID, hold.afr.seams.random.getrandbits(63))
     loc, lacking = Loc(parent=PARKING_GFID, name=name), hold.live - hold.seen.keys()

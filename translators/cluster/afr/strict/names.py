@@ -3,23 +3,26 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, Made, Removed, Renamed, Xdata, fail
+from volgraph.graph.errors import outcome_unknown
+from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.xdata import STRICT_KEY
-from volgraph.translators.common.parking import RECORD_KEY, CopyState, Request
+from volgraph.translators.common.parking import RECORD_KEY, STILL_LINKED_KEY, CopyState, Request
 from volgraph.translators.storage.base import check_name, requested_gfid
 
 from ..replica_set import ReplicaSet
 from .copying import find
 from .holds import DIRTY_KEY, ONE, Hold, Outcomes, QuorumLost, abandoning
-from .recovery import Recovery, is_named, store_intent
+from .recovery import Recovery, is_named, store_intent, sync_entries
 from .rules import Intent, Record
 from .sweep import Sweeper
-from .transaction import Claim, Holds, Transaction
+from .transaction import ATTEMPTS_MAX, Claim, Holds, Transaction
 
 LINK_COUNT_KEY = "get-link-count"
 
@@ -62,7 +65,7 @@ class Names:
                     self._holds.prelock(gfid)
                 return await transaction.change([parent], fop, (_with(call, xattrs), *args))
             if not (new := transaction[gfid]).seen.keys() & parent.members:
-                return await self._make_locked(transaction, parent, new, fop, call, args)
+                return await self._make_locked(transaction, parent, new, loc.name, fop, call, args)
             if await self._at(parent, loc.name) or (new.settled and is_named(new.seen, new.replicas)):
                 raise fail(errno.EEXIST, loc.name)
             return None
@@ -86,9 +89,15 @@ class Names:
         return {RECORD_KEY: Record(term, term, len(holders)).pack(), **pending} if pending else {}
 
     async def _make_locked(
-        self, transaction: Transaction, parent: Hold, new: Hold, fop: str, call: Call, args: Sequence[Any]
+        self, transaction: Transaction, parent: Hold, new: Hold, name: bytes, fop: str, call: Call, args: Sequence[Any]
     ) -> Outcomes:
-        """Create an object that is dirty until its name is committed, in a term above that of any earlier copy."""
+        """Create an object that is dirty until its name is committed, in a term above that of any earlier copy.
+
+        An offline replica may have such a copy. An intent then keeps a recovery from adopting the name before a
+        majority has the new object.
+        """
+        check_name(parent.gfid, name)
+        self._recovery.hints[new.gfid].has_durable_path = False
         term = 0
         parent.members &= new.live
         if len(holders := await transaction.commit([parent])) < new.replicas:
@@ -99,7 +108,15 @@ class Names:
             parent.members &= new.live
             holders = await transaction.commit([parent])
         xattrs = {**self._first_xattrs(holders, term), DIRTY_KEY: ONE}
+        intent = Intent(new.gfid, parent.gfid, parent.gfid, name, name) if term else None
+        if intent is not None:
+            with abandoning([parent]):
+                await store_intent(transaction, [parent], intent)
         outcomes = await transaction.change([parent], fop, (_with(call, xattrs), *args))
+        if intent is not None:
+            with _finishing([parent]):
+                await sync_entries(transaction, parent)
+                await store_intent(transaction, [parent], None)
         if created := {replica: outcome.value for replica, outcome in outcomes.items() if outcome.value is not None}:
             for replica, made in created.items():
                 new.adopt(replica, made.iatt, xattrs, CopyState())
@@ -108,36 +125,48 @@ class Names:
         return outcomes
 
     async def link(self, call: Call, old: Loc, new: Loc) -> Made:
-        """Hold a directory that names the file, so that the link cannot revive a removed one.
+        """Hold a directory that names the file, so that the link cannot revive a removed one."""
+        entry, args = old if old.name else self._recovery.hints[old.gfid].entry, (_strict(call), Loc(old.gfid), new)
 
-        If none is known, all directories are healed first. The bricks then refuse a removed file, since it is parked.
-        """
-        entry = old if old.name else self._recovery.hints[old.gfid].entry
-
-        async def operation(transaction: Transaction) -> Outcomes | None:
-            gfids = [new.parent] if entry is None else [new.parent, entry.parent]
-            parent, *naming = await self._recovery.settle_together(transaction, gfids)
-            if entry is not None and (
-                (found := await self._at(naming[0], entry.name)) is None or found.gfid != old.gfid
-            ):
+        async def operation(entry: Loc, transaction: Transaction) -> Outcomes | None:
+            parent, naming = await self._recovery.settle_together(transaction, [new.parent, entry.parent])
+            found = await self._at(naming, entry.name)
+            if found is None or found.gfid != old.gfid:
                 return None
-            return await transaction.change([parent], "link", (_strict(call), Loc(old.gfid), new), naming)
+            return await transaction.change([parent], "link", args, [naming])
 
         outcomes = None
         if entry is not None:
             try:
-                outcomes = await self._recovery.run({new.parent: None, entry.parent: None}, operation)
+                outcomes = await self._recovery.run({new.parent: None, entry.parent: None}, partial(operation, entry))
             except OSError as error:
                 if error.errno != errno.ESTALE:
                     raise
-        if outcomes is None:
-            entry = None
-            await self._recovery.heal_directories()
-            outcomes = await self._recovery.run({new.parent: None}, operation)
-        assert outcomes is not None
+        outcomes = outcomes or await self._link_by_count(old.gfid, new.parent, args)
         made: Made = self._reply(outcomes, old.gfid)
         self._afr.replicas.ask_again(old.gfid)
         return made
+
+    async def _link_by_count(self, gfid: Gfid, directory: Gfid, args: Sequence[Any]) -> Outcomes:
+        """Link a file whose names are unknown. It has one if its link counts outlast a heal of all directories."""
+
+        async def operation(before: Mapping[int, int], transaction: Transaction) -> Outcomes | None:
+            parent = await self._recovery.settle(transaction, directory)
+            found = {replica: await find(parent, replica, Loc(gfid)) for replica in sorted(parent.members)}
+            counts = {replica: 0 if each is None else each[0].nlink for replica, each in found.items()}
+            if not any(counts.values()) and not any(before.values()):
+                raise fail(errno.ENOENT, gfid)
+            if not all(0 < before.get(replica, 0) <= count for replica, count in counts.items()):
+                return None
+            return await transaction.change([parent], "link", args)
+
+        for _ in range(ATTEMPTS_MAX):
+            before = {replica: seen.iatt.nlink for replica, seen in (await self._holds.inspect(gfid)).items()}
+            await self._recovery.heal_directories()
+            await self._sweeper.sweep()  # a stale copy of a removed directory may still name the file
+            if outcomes := await self._recovery.run({directory: None}, partial(operation, before)):
+                return outcomes
+        raise fail(errno.ESTALE, gfid)
 
     # --- removing and renaming ----------------------------------------------------------------------------------------
 
@@ -184,7 +213,11 @@ class Names:
             is_move = len(parents) > 1
             if moved is None or (victim is not None and victim.gfid == moved.gfid):
                 is_move, victim = False, None  # the bricks change nothing
-            ancestors = await self._ancestors(transaction, new.parent) if moved and is_move and moved.is_dir else []
+            ancestors = []
+            if moved and is_move and moved.is_dir:  # so that each brick can tell whether it would form a cycle
+                ancestors = await self._recovery.ancestors(transaction, new.parent)
+            for gfid in parents if is_move else ():
+                await self._recovery.sync_path(transaction, gfid)
             emptied = await self._settle_with_victim(transaction, [*parents, *ancestors], victim)
             unchanged = [transaction[gfid] for gfid in ancestors]
             if moved is None or not is_move:
@@ -203,15 +236,6 @@ class Names:
 
         return await self._recovery.run(dict.fromkeys(parents), operation)
 
-    async def _ancestors(self, transaction: Transaction, directory: Gfid) -> list[Gfid]:
-        """Settle the ancestors of a directory, so that each brick can tell whether a move would form a cycle."""
-        path = [directory]
-        while path[-1] != ROOT_GFID:
-            if (parent := await self._recovery.parent_of(transaction, path[-1])) in path:
-                raise fail(errno.ESTALE, directory)
-            path.append(parent)
-        return path[1:]
-
     async def _settle_with_victim(self, transaction: Transaction, gfids: list[Gfid], victim: Iatt | None) -> list[Hold]:
         """Settle directories together with one that is about to be removed. Return the hold on that one, if any."""
         emptied = [victim.gfid] if victim is not None and victim.is_dir else []
@@ -226,11 +250,17 @@ class Names:
         args: Sequence[Any],
         unchanged: Sequence[Hold] = (),
     ) -> Outcomes:
-        """Apply a change that may remove a directory. That one stays dirty, so its next user must find a path."""
+        """Apply a change that may remove a directory. That one stays dirty, so its next user must find a path.
+
+        The removal of one of several links is synced, since the sweep only learns the directory of the last one.
+        """
         with abandoning(emptied):
             outcomes = await transaction.change(changed, fop, args, [*emptied, *unchanged])
         if emptied and all(outcome.ok for outcome in outcomes.values()):
             emptied[0].abandon()
+        if any(each.ok and STILL_LINKED_KEY in (each.reply.xdata or {}) for each in outcomes.values()):
+            with _finishing(changed):
+                await run_concurrently(partial(sync_entries, transaction), changed)
         return outcomes
 
     def _removal_reply(self, outcomes: Outcomes, gfid: Gfid) -> Any:
@@ -241,6 +271,7 @@ class Names:
         """
         reply = self._reply(outcomes, gfid)
         xdata = dict(reply.xdata or {})
+        xdata.pop(STILL_LINKED_KEY, None)
         if isinstance(victim := xdata.pop(STRICT_KEY, None), bytes):
             self._holds.expire(Gfid(victim))
             self._afr.replicas.ask_again(Gfid(victim))
@@ -249,6 +280,17 @@ class Names:
             xdata[LINK_COUNT_KEY] = max((each.reply.xdata or {}).get(LINK_COUNT_KEY, 0) for each in outcomes.values())
         reply.xdata = xdata or None
         return reply
+
+
+@contextmanager
+def _finishing(holds: Sequence[Hold]) -> Iterator[None]:
+    """Run the steps after a change. If they fail, the next recovery decides whether it has taken effect."""
+    try:
+        with abandoning(holds):
+            yield
+    except OSError as error:
+        outcome_unknown(error)
+        raise
 
 
 def _with(call: Call, xdata: Xdata) -> Call:

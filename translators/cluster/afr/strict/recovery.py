@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from volgraph.graph import ROOT_GFID, Gfid, Iatt, Inodes, Loc, fail
+from volgraph.graph import ROOT_GFID, Fd, Gfid, Iatt, Inodes, Loc, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.runtime.concurrency import run_concurrently
@@ -23,6 +23,7 @@ from ..scan import INDICES
 from . import rules
 from .copying import Copier, add_placeholders, equal_members, find
 from .holds import Hold, QuorumLost, Seen, abandoning
+from .rebuild import unverified
 from .rules import Action, Intent
 from .transaction import Claim, Holds, Transaction, common_members
 
@@ -71,10 +72,12 @@ class Healed:
 
 @define
 class Hints:
-    """What this client has last seen of an object. Nothing is concluded from it without a check."""
+    """What this client has last seen of an object. `entry` and `term` may be outdated."""
 
     entry: Loc | None = None
     term: int = -1
+    has_durable_path: bool = False
+    """No power loss can undo the creation of this directory or an ancestor. Every move preserves that."""
 
 
 def is_named(seen: Mapping[int, Seen], replicas: int) -> bool:
@@ -102,7 +105,7 @@ class Recovery:
 
     async def heal_directories(self, gfids: Collection[Gfid] | None = None) -> None:
         """Heal the directories among these objects. By default, heal all that the indices list or lead to."""
-        waiting = sorted(await self._afr.healer.marked(INDICES) or () if gfids is None else gfids)
+        waiting = sorted(await self._indexed() if gfids is None else gfids)
         created: list[Gfid] = []
 
         async def heal(gfid: Gfid) -> None:
@@ -116,6 +119,11 @@ class Recovery:
         while waiting:
             await run_concurrently(heal, waiting)
             waiting, created = created if gfids is None else [], []
+
+    async def _indexed(self) -> set[Gfid]:
+        afr = self._afr
+        found = await afr.healer.marked(INDICES) or set()
+        return found.union(*[await unverified(afr, each) for each in sorted(afr.replicas.up & afr.unclean.children)])
 
     async def heal(self, gfid: Gfid, verify: bool = False, chosen: int | None = None) -> Healed:
         """Bring all online copies of an object into one term. Raise ESTALE if it has been removed.
@@ -169,7 +177,7 @@ class Recovery:
             raise hold.lost()
         if hold.is_dir:
             if not hold.settled and hold.gfid != ROOT_GFID:
-                await self.parent_of(transaction, hold.gfid)
+                await self._parent_of(transaction, hold.gfid)
             return
         having = {replica for replica, seen in hold.seen.items() if not (by_name and seen.state.parked)}
         if rules.is_majority(len(having), hold.replicas):
@@ -182,19 +190,40 @@ class Recovery:
         entry = self.hints[hold.gfid].entry
         raise StaleParent(hold.gfid, parents if entry is None else {entry.parent, *parents})
 
-    async def parent_of(self, transaction: Transaction, directory: Gfid) -> Gfid:
-        """Return the parent of a directory, settled. Raise ESTALE if no path leads to the directory."""
-        parent = await self._find_parent(transaction, directory, {directory})
-        if parent is None:
-            raise fail(errno.ESTALE, directory)
-        return parent
+    # --- paths --------------------------------------------------------------------------------------------------------
 
-    async def _find_parent(self, transaction: Transaction, directory: Gfid, visited: set[Gfid]) -> Gfid | None:
+    async def ancestors(self, transaction: Transaction, directory: Gfid, until_durable: bool = False) -> list[Gfid]:
+        """Return the ancestors of a directory from the bottom up, settled. Raise ESTALE if no path leads to it."""
+        path = [directory]
+        while path[-1] != ROOT_GFID and not (until_durable and self.hints[path[-1]].has_durable_path):
+            if (parent := await self._parent_of(transaction, *path)) in path:
+                raise fail(errno.ESTALE, directory)
+            path.append(parent)
+        return path[1:]
+
+    async def sync_path(self, transaction: Transaction, directory: Gfid) -> None:
+        """Sync the ancestors of a directory, so that it cannot vanish with what is moved or recovered into it."""
+        ancestors = await self.ancestors(transaction, directory, until_durable=True)
+        for gfid in ancestors:
+            await sync_entries(transaction, transaction[gfid])
+        for gfid in (directory, *ancestors):
+            self.hints[gfid].has_durable_path = True
+
+    async def _parent_of(self, transaction: Transaction, *path: Gfid) -> Gfid:
+        """Return the settled parent of the last directory. The others are below it."""
+        below = transaction.awaiting_path
+        transaction.awaiting_path = below.union(path)
+        try:
+            return await self._find_parent(transaction, path[-1])
+        finally:
+            transaction.awaiting_path = below
+
+    async def _find_parent(self, transaction: Transaction, directory: Gfid) -> Gfid:
         """Settle the parents that the replicas report, until one of them names the directory.
 
         The true parent names it on a majority, so some replica reports it, or a directory whose intent leads to it.
         """
-        hold = transaction[directory]
+        hold, excluded = transaction[directory], set(transaction.awaiting_path)
         while True:
             found = {replica: await find(hold, replica, hold.loc) for replica in sorted(hold.live)}
             states = {replica: each[1] for replica, each in found.items() if each is not None}
@@ -204,17 +233,19 @@ class Recovery:
                 parent = transaction[state.parent]
                 if parent.settled and replica in parent.members and not state.parked:
                     return parent.gfid
-            unsettled = sorted(gfid for gfid in parents - visited if not transaction[gfid].settled)
+            unsettled = sorted(gfid for gfid in parents - excluded if not transaction[gfid].settled)
             if not unsettled:
                 if not rules.is_majority(
                     len(hold.live.intersection(*[transaction[g].live for g in parents])), hold.replicas
                 ):
                     raise hold.lost()
-                return None
-            parent = transaction[unsettled[0]]
-            visited.add(parent.gfid)
-            if parent.gfid == ROOT_GFID or await self._find_parent(transaction, parent.gfid, visited):
-                await self._recover(transaction, parent, everywhere=False)
+                raise fail(errno.ESTALE, directory)
+            try:
+                await self.settle(transaction, unsettled[0])
+            except OSError as error:
+                if error.errno != errno.ESTALE:
+                    raise
+                excluded.add(unsettled[0])
 
     # --- recovering ---------------------------------------------------------------------------------------------------
 
@@ -223,9 +254,11 @@ class Recovery:
     ) -> Healed:
         """Recover an object, or both directories of its open intent."""
         transaction.require()
+        if hold.is_dir:
+            await self.sync_path(transaction, hold.gfid)
         intent = rules.shared_intent(hold.copies)
         if intent is not None:
-            both = [transaction[intent.new_parent], transaction[intent.old_parent]]
+            both = [transaction[gfid] for gfid in intent.directories]
             for each in both:
                 await add_placeholders(each)
                 each.require_quorum(each.live)
@@ -235,7 +268,7 @@ class Recovery:
 
     async def _finish_move(self, transaction: Transaction, intent: Intent, chosen: int | None) -> dict[Gfid, Healed]:
         """The new directory decides whether the move has happened. Both keep the intent until both are recovered."""
-        both = [transaction[intent.new_parent], transaction[intent.old_parent]]
+        both = [transaction[gfid] for gfid in intent.directories]
         with abandoning(both):
             healed = {hold.gfid: await self._equalize(transaction, hold, intent, True, chosen) for hold in both}
             await store_intent(transaction, both, None)
@@ -307,21 +340,34 @@ class Recovery:
         log.info("%s: overwriting %s on %s (term %d) from %s, which has the newest term", *facts)
 
     async def _correct_old_entry(self, transaction: Transaction, copier: Copier, intent: Intent) -> None:
-        """Give the source of the old directory the old entry if and only if the new directory lacks the new one."""
+        """Give the source of the old directory the old entry if and only if the new directory lacks the new one.
+
+        An unfinished creation is undone.
+        """
         old, new, source = transaction[intent.old_parent], transaction[intent.new_parent], copier.source
-        if source not in new.members:
+        if source not in new.members and not intent.is_creation:
             raise new.lost()
         arrived = await find(new, source, Loc(parent=new.gfid, name=intent.new_name))
         left = await find(old, source, Loc(parent=old.gfid, name=intent.old_name))
         wanted: dict[bytes, Iatt] = {}
-        if arrived is None or arrived[0].gfid != intent.gfid:
+        if intent.is_creation:
+            if left is None or left[0].gfid != intent.gfid:
+                return
+        elif arrived is None or arrived[0].gfid != intent.gfid:
             moved = await find(old, source, Loc(intent.gfid))
             wanted = {} if moved is None else {intent.old_name: moved[0]}
         await copier.set_entries(source, {} if left is None else {intent.old_name: left[0]}, wanted)
 
 
+async def sync_entries(transaction: Transaction, directory: Hold) -> None:
+    """Make the entries of a directory durable on all holders of its term."""
+    fd = Fd(directory.gfid, is_dir=True)
+    await directory.round(directory.members, lambda each: directory.node(each).fsyncdir(directory.call, fd))
+    await transaction.commit([directory])
+
+
 async def store_intent(transaction: Transaction, both: Sequence[Hold], intent: Intent | None) -> None:
-    """Sync two directories, and commit an intent on them, or its removal."""
+    """Sync the directories of an intent, and commit it on them, or its removal."""
     records = {hold: dict.fromkeys(hold.members, hold.record._replace(intent=intent)) for hold in both}
     await run_concurrently(lambda hold: hold.store(records[hold], Request.SYNC_BEFORE | Request.SYNC_AFTER), both)
     await transaction.commit(both)

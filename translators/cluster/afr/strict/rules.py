@@ -22,13 +22,25 @@ _INTENT = struct.Struct(">16s16s16s")  # followed by the old name, a slash and t
 
 
 class Intent(NamedTuple):
-    """A move between directories that may be unfinished. Both directories store it."""
+    """A move between directories that may be unfinished. Both directories store it.
+
+    With equal parents, it is a creation that may be unfinished.
+    """
 
     gfid: Gfid
     old_parent: Gfid
     new_parent: Gfid
     old_name: bytes
     new_name: bytes
+
+    @property
+    def is_creation(self) -> bool:
+        return self.old_parent == self.new_parent
+
+    @property
+    def directories(self) -> tuple[Gfid, ...]:
+        """The directories that store the intent, in the order of their recovery."""
+        return (self.new_parent,) if self.is_creation else (self.new_parent, self.old_parent)
 
 
 class Record(NamedTuple):

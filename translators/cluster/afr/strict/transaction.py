@@ -49,6 +49,8 @@ class Transaction:
     holds: dict[Gfid, Hold] = field(factory=dict)
     is_shared: bool = False
     sent: bool = False
+    awaiting_path: frozenset[Gfid] = frozenset()
+    """The directories whose ancestors are being settled. Only a stale replica can report one of them as an ancestor."""
 
     def __getitem__(self, gfid: Gfid) -> Hold:
         """Return the hold on an object. Raise `Restart` if the transaction has none."""

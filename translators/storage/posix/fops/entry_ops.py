@@ -39,9 +39,9 @@ from volgraph.graph.features import (
     resolve_by_lookups,
     unresolved,
 )
-from volgraph.graph.xdata import CONTENTS_KEY, NAMELESS_KEY, NAMESAKE, NAMESAKES_KEY, PRE_IMAGE_KEY, STRICT_KEY
+from volgraph.graph.xdata import CONTENTS_KEY, NAMELESS_KEY, NAMESAKE, NAMESAKES_KEY, PRE_IMAGE_KEY
 from volgraph.translators.common.missed_changes import refuse_others
-from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID
+from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID, removal_xdata
 from volgraph.translators.storage.base import (
     RESERVED_IN_ROOT,
     check_device,
@@ -430,7 +430,8 @@ class EntryFops:
         if found.gfid == NULL_GFID:
             raise fail(errno.ENODATA, os.fsdecode(loc.name))
         self.node.brick.parking.removals[loc.parent] = object()
-        return found.is_dir or found.names_left <= 1, {**(xdata or {}), STRICT_KEY: bytes(found.gfid)}
+        is_last = found.is_dir or found.names_left <= 1
+        return is_last, {**(xdata or {}), **removal_xdata(found.gfid, is_last)}
 
     def _park(self, call: Call, found: Found, loc: Loc) -> None:
         with self._moving(found):
