@@ -1,0 +1,69 @@
+"""The model of directory entries under `strict-writes`, and its scenarios on the real mirror."""
+
+import pytest
+
+from tests.support.cases import soak, soak_except
+from tests.support.cluster.strict_healing import strict_volume
+from tests.support.models.strict_names import CLAUSES, PROFILES, SCENARIOS
+from tests.support.models.strict_names.client import Violation
+from tests.support.models.strict_names.replay import replay_random, replay_scenario
+from tests.support.models.strict_names.search import exhaust, wander
+from volgraph.testing import run
+
+REGRESSIONS = {
+    "move into an unsynced directory": CLAUSES["move-syncs-path"],
+    "heal of an unsynced directory": CLAUSES["recovery-syncs-path"],
+    "stale replica reports a cycle of parents": CLAUSES["revisit"],
+    "interrupted mkdir reuses a gfid": CLAUSES["creation-intent"],
+    "only a removed directory names a file": "RxA RyB Axf; remove A x @ab; remove R x @ab; link R f B x @bc",
+    "link after the known name is removed": "RxA Axf Ryf; remove A x @ab; link R f R z @bc",
+    "deep new tree": "; make R x A @ab; make A x B @ab; make B x C @ab; make C x D @ab; make D x E @ab; read E @bc",
+}
+
+
+@pytest.mark.parametrize("clause", CLAUSES)
+def test_scenario_fails_only_without_its_clause(clause):
+    assert exhaust(CLAUSES[clause])
+    with pytest.raises(Violation):
+        exhaust(CLAUSES[clause], without=clause)
+
+
+@pytest.mark.parametrize("name", soak_except(SCENARIOS, ci=["recovery beside a sweep", "power loss in a move"]))
+def test_every_schedule_is_linearizable(name):
+    assert exhaust(SCENARIOS[name])
+
+
+@pytest.mark.parametrize("runs", [30, soak(2000)])
+@pytest.mark.parametrize("profile", PROFILES)
+def test_random_histories_are_linearizable(profile, runs):
+    for seed in range(runs):
+        wander(PROFILES[profile], seed)
+
+
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_real_mirror_passes_scenario(name):
+    replay_scenario(REGRESSIONS[name])
+
+
+@pytest.mark.parametrize("runs", [10, soak(300)])
+@pytest.mark.parametrize("profile", [name for name, profile in PROFILES.items() if profile.can_replay])
+def test_real_mirror_passes_random_histories(profile, runs):
+    for seed in range(runs):
+        replay_random(PROFILES[profile], seed)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_removal_of_one_of_two_links_survives_power_loss(is_replaced):
+    async def main():
+        async with strict_volume() as s:
+            await s.vol.mkdir("/d")
+            await s.vol.write_bytes("/f", b"linked")
+            await s.vol.write_bytes("/d/other", b"")
+            await s.vol.link("/f", "/d/link")
+            for inode in s.bricks["a"].store.inodes.values():
+                inode.pin()
+            await (s.vol.rename("/d/other", "/d/link") if is_replaced else s.vol.unlink("/d/link"))
+            s.bricks["a"].crash("synced")
+            assert [path for path, data in s.tree("a").items() if data == b"linked"] == ["/f"]
+
+    run(main, seed=0)

@@ -1,0 +1,85 @@
+"""A model of directory entries under `strict-writes`, whose rules are in docs/design/strict-writes.md.
+
+This module lists the searches. `search.py` explains the notation.
+"""
+
+from .search import Profile
+
+SCENARIOS = {
+    "move": "RxA Ryf; rename R y A x !crash !cut; read R | read A",
+    "interrupted recovery": "RxA Ryf; rename R y A x @ab !crash; heal A @bc !crash",
+    "move back": "RxA Ryf; write f 1; rename R y A x !crash; rename A x R y | sweep",
+    "replace": "RxA RyB Axf Bxg; write g 1 @ab; rename A x B x !crash; sweep",
+    "move directory": "RxA RyB Bxf; rename R y A x !crash !cut; read B",
+    "replace directory": "RxA RyB AxC; rename R y A x !crash; make C x f | sweep",
+    "two outages": "RxA Ryf Axg; rename R y R z @ab; remove A x @bc; rename R z A x !crash",
+    "unlink": "RxA Ryf; write f 1; remove R y !crash !cut; sweep | link R f A x",
+    "interrupted sweep": "RxA Axf; remove A x; remove R x; sweep !crash",
+    "mkdir": "RxA; make A x B !crash !cut; make B x f; sweep",
+    "rmdir": "RxA; remove R x !crash !cut; make A x f; sweep",
+    "old intent": "RxA RyB Axf; rename A x B x !crash; remove R x; read B | sweep",
+    "crossed moves": "RxA RyB BxC; rename R x C x @ab !crash; rename B x A x",
+    "inversion": "RxA AxB; rename A x R y @ab; rename R x B x @ab; heal B @abc !crash; heal A | heal B",
+    "reuse": "RxA Axf; remove A x @ab; remove R x @ab; sweep @ab; make R x A !crash !cut; read R",
+    "late recovery": "RxA RyB AxC; rename A x B x @ab; heal B @bc !stall & rename B x A x",
+    "late move": "RxA Ryf; rename R y A x @ab !stall & remove R y | remove A x",
+    "sweep beside a recovery": "RxA Ryf; write f 1 @ab; remove R y !crash; sweep !pause & heal R",
+    "recovery beside a sweep": "RxA Ryf; rename R y A x @ab; heal R @bc !pause & sweep",
+    "link beside an unlink": "RxA RyB Axf; link R f B x @bc !pause & remove A x; sweep",
+    "power loss in a move": "RxA Ryf; rename R y A x @ab @abc !power",
+    "power loss in a recovery": "RxA Ryf; rename R y A x @ab; heal R @bc !power | heal A @bc !power",
+    "power loss after a sweep": "RxA Ryf; write f 1; fsync f; remove R y; sweep; power",
+    "power loss after mkdir": "Ryf; make R x A; rename R y A x | heal A; power; read R; make A y g",
+}
+
+_TWO_LINKS = "RxA RyB Axf Bxf; "
+_HIGH_TERM = "RxA Axf; " + "fsync A @ac; heal A @abc; " * 3 + "remove A x @ab; "
+_SYNCED = "RxA Axf; write f 1 @ab; fsync f @ab; "
+_REMOVED = "RxA Axf; remove A x @ab; remove R x @ab; sweep @ab; "
+
+CLAUSES = {
+    "same-majority": "RxA Ryf Axg; rename R y R z @ab; remove A x @bc; rename R z A x @abc",
+    "park-removed": "Ryf; write f 1 @ab; remove R y @abc !crash",
+    "park-displaced": "RxA Ryf; write f 1 @bc; rename R y A x @ab; heal R @ac",
+    "placeholder": "; make R x f @ab !crash; read R @ab",
+    "path": "RxA; remove R x @abc; make A x f @abc",
+    "revisit": "RxB BxA AxD; rename B x R y @ab; rename R x A y @ab; rename A x B x @ab; make D x f @ab; read D @bc",
+    "born-dirty": "; make R x A @abc !crash; read R; make A x f",
+    "removed-dirty": "RxA; remove R x @abc; make A x f @abc",
+    "intent": "RxA Ryf; rename R y A x @abc !crash",
+    "intent-term": "RxA Ryf; rename R y A x @abc !cut+crash",
+    "open-intent": "RxA RyB Axf; rename A x B x @abc !crash; remove B x @ab; read A @bc",
+    "keep-intent": "RxA Ryf; rename R y A x @ab !crash; heal R @ab !crash",
+    "ancestors": "RxA RyB BxC AxD; rename R x C x @ab; rename R y D x @bc",
+    "cut": SCENARIOS["inversion"],
+    "lock-donor": "RxA RyB AxC; rename A x B x @ab; heal B @abc !stall & rename B x A x @ab & heal A @abc; power @a",
+    "link-heals": _TWO_LINKS + "remove A x @ab; remove B x @ac; link R f R z @bc",
+    "link-counts": "RxA RyB Axf; link R f B x @bc !pause & remove A x @ab & read B @ab",
+    "sweep-settles": "RxA RyB Axf; write f 1 @bc; link A f B x @ab !crash; remove A x @bc; sweep @bc",
+    "collect-twice": "RxA Ryf; write f 1 @ab; rename R y A x @ab; heal R @abc;"
+    "sweep @abc !pause & heal A @abc & remove A x @abc !pause+crash",
+    "sweep-fences": _SYNCED + "remove A x @abc; sweep @ab; power",
+    "sweep-syncs": _SYNCED + "remove A x @abc; sweep @abc !power",
+    "sync-unlink": _TWO_LINKS + "write f 1 @bc; fsync f @bc; remove A x @abc; remove B x @bc; sweep @bc; power",
+    "sync-intent": "RxA Ryf; rename R y A x @ab !power",
+    "sync-rename": "RxA Ryf; rename R y A x @ab !power",
+    "sync-cleared": "RxA Ryf; rename R y A x @ab; remove A x @ab; fsync A @ab; power",
+    "move-syncs-path": "Ryf RxA; make A x B @abc; rename R y B x @ab; power @abc; audit @bc",
+    "recovery-syncs-path": "RxA; make A x B @abc; power @a; heal B @abc; power @b; read A @ab; make B x f @ac",
+    "floor": _HIGH_TERM + "remove R x @ab; sweep @ab; make R x A @ab",
+    "creation-intent": _REMOVED + "make R x A @ab !crash; fsync R @ab; audit @bc",
+    "sync-destroy": _HIGH_TERM + "remove R x @ab; heal R @abc; sweep @abc; make R x A @abc;"
+    "fsync R @ab; fsync A @ab; power @c",
+}
+"""For each clause, a scenario that fails without it."""
+
+_SEQUENTIAL = ("crash", "cut")
+_OVERLAPPING = (*_SEQUENTIAL, "stall", "pause", "pause", "pause")
+PROFILES = {
+    "successive": Profile(3, 1, _SEQUENTIAL),
+    "overlapping": Profile(3, 3, _OVERLAPPING),
+    "power": Profile(3, 1, (*_SEQUENTIAL, "power")),
+    "reuse": Profile(3, 1, (*_SEQUENTIAL, "power"), reuses_gfids=True),
+    "everything": Profile(3, 2, (*_OVERLAPPING, "power")),
+    "five": Profile(5, 2, (*_OVERLAPPING, "power")),
+}

@@ -1,0 +1,149 @@
+"""Exhaustive and random searches.
+
+A scenario is a tree (see `World.start`) and steps, separated by `;`. A step has calls that may overlap, joined by `&`.
+A call has alternatives, joined by `|`. `@ab` fixes the replicas that it reaches; the default is every majority.
+`!crash` permits a fault in any of its rounds. A step has at most one fault, or a sequence such as `!cut+crash`.
+The step `power` is a power loss.
+"""
+
+import random
+from typing import NamedTuple
+
+from .checker import Call, Run, World, majorities
+from .disk import ROOT, Op, is_dir
+
+AUDIT = Op("audit")
+FIELDS = {"write": ("at", "value"), "make": ("at", "name", "value"), "link": ("at", "value", "to", "new_name")}
+
+
+class Script:
+    """Replay some choices, then take the first option of each. Add the other options to `todo`."""
+
+    def __init__(self, prefix, todo):
+        self.prefix, self.todo, self.made, self.injected = prefix, todo, [], []
+
+    def pick(self, options):
+        if len(self.made) < len(self.prefix):
+            self.made.append(self.prefix[len(self.made)])
+        else:
+            self.todo.extend([*self.made, other] for other in range(1, len(options)))
+            self.made.append(0)
+        return options[self.made[-1]]
+
+    def fault(self, faults):
+        if len(self.injected) >= len(sequence := faults[0].split("+")):
+            return None
+        if fault := self.pick([None, sequence[len(self.injected)], *faults[1:]]):
+            self.injected.append(fault)
+        return fault
+
+
+def parse_call(text):
+    """Return all calls that a text permits."""
+    calls = []
+    for alternative in text.split("|"):
+        kind, *words = alternative.split()
+        op = Op(kind, **dict(zip(FIELDS.get(kind, Op._fields[1:]), filter(str.isalnum, words), strict=False)))
+        faults = tuple(word[1:] for word in words if word[0] == "!")
+        fixed = [tuple(map("abc".index, word[1:])) for word in words if word[0] == "@"]
+        calls += [Call(op, up, faults) for up in fixed or ([()] if kind == "power" else majorities(3))]
+    return calls
+
+
+def successors(world, step, without):
+    """Run a step once for every sequence of choices."""
+    calls, todo = [parse_call(text) for text in step.split("&")], [[]]
+    while todo:
+        script = Script(todo.pop(), todo)
+        yield Run(world, script, without).step([script.pick(options) for options in calls])
+
+
+def exhaust(scenario, without=""):
+    """Explore a scenario, and audit each state from every majority. Return the number of states between steps."""
+    entries, *steps = scenario.split(";")
+    seen, audited = set(), set()
+
+    def visit(world, depth):
+        for after in successors(world, steps[depth], without):
+            if (key := (depth, after.key(is_symmetric="@" not in "".join(steps[depth + 1 :])))) in seen:
+                continue
+            seen.add(key)
+            if (key := after.key(is_symmetric=True)) not in audited:
+                audited.add(key)
+                list(successors(after, "audit", without))
+            if depth + 1 < len(steps):
+                visit(after, depth + 1)
+
+    visit(World.start(entries, 3, "power" in scenario), 0)
+    return len(audited)
+
+
+# --- random histories -------------------------------------------------------------------------------------------------
+
+TREES = ("RxA RyB Axf Bxg", "RxA RyB AxC BxE Cxf", "RxA Ryf", "RxS SxB BxT TxE", "RxA RyS Axf Sxf")
+STEPS = 12
+
+
+class Profile(NamedTuple):
+    replicas: int
+    clients: int
+    faults: tuple[str, ...]
+    reuses_gfids: bool = False
+
+    @property
+    def can_replay(self):
+        return (self.replicas, self.clients, self.reuses_gfids) == (3, 1, False)
+
+
+class Dice(random.Random):
+    pick = random.Random.choice
+    rate = 0.0
+
+    def fault(self, faults):
+        return self.choice(faults) if self.random() < self.rate else None
+
+
+def random_op(dice, tree, serial, profile):
+    visible = tree.visible()
+    gfids = sorted(tree if dice.random() < 0.15 else visible)
+    directories, gfid = list(filter(is_dir, gfids)), dice.pick(gfids)
+    new = dice.pick(directories), dice.pick("xyz")
+    at, name = dice.pick([(at, name) for at in directories for name, _ in tree[at].entries] or [new])
+    child, removed = tree[at].child(name), sorted(filter(is_dir, tree.keys() - visible.keys()))
+    weights = {
+        Op("rename", at, name, *new): 7,
+        Op("link", at, "", *new, child): 3 * child.islower(),
+        Op("link", ROOT, "", *new, gfid): 3 * gfid.islower(),
+        Op("remove", at, name): 4,
+        Op("make", *new, value=f"{dice.pick('DUff')}{serial}"): 3,
+        Op("make", *new, value=dice.pick(removed or [""])): 6 * bool(removed and profile.reuses_gfids),
+        Op("write", gfid, value=serial): 6 * gfid.islower(),
+        Op("fsync", gfid): 2 * ("power" in profile.faults),
+        Op("read", gfid): 2,
+        Op("heal", gfid): 1,
+        Op("sweep"): 4,
+    }
+    return dice.choices(list(weights), list(weights.values()))[0]
+
+
+def random_calls(dice, possible, step, profile):
+    """Return the calls of one step, and choose its fault rate."""
+    dice.rate, ups = dice.pick((0, 0.03, 0.1)) * profile.clients, majorities(profile.replicas)
+    serials = [f"{step}{client}" for client in range(dice.randint(1, profile.clients))]
+    ops = [random_op(dice, dice.pick(possible).tree, serial, profile) for serial in serials]
+    in_use = {gfid for disk in possible for gfid in disk.tree.visible()}
+    calls = [Call(op, dice.pick(ups), profile.faults) for op in ops if op.kind != "make" or op.value not in in_use]
+    if not calls or len(possible) > 30:  # an audit rules out most of the states
+        return [Call(AUDIT, dice.pick(ups))]
+    return [Call(Op("power"), ())] if "power" in profile.faults and dice.random() < 0.15 else calls
+
+
+def wander(profile, seed, without=""):
+    """Run random operations on random majorities, and audit the result. Return the history."""
+    dice, ups = Dice(seed), majorities(profile.replicas)
+    world = World.start(dice.pick(TREES), profile.replicas, "power" in profile.faults)
+    for step in range(STEPS):
+        world = Run(world, dice, without).step(random_calls(dice, world.possible, step, profile))
+    for up in (dice.pick(ups), ups[-1]):
+        world = Run(world, dice, without).step([Call(AUDIT, up)])
+    return world.history
