@@ -24,6 +24,7 @@ Packages:
     read           lookups, listings and reads from a good replica
     reconcile      which version is right when replicas differ
     heal           self-heal
+    strict         the protocol of `strict-writes`, in place of txn, read, reconcile and most of heal
 """
 
 from volgraph.graph.healing import HealItem, HealReport
