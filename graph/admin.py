@@ -122,8 +122,12 @@ class Healable(ABC):
         return report
 
     def partial_file_key(self) -> str:
-        """Return the xattr that is nonzero on a replica's partial copy of a file, or "". This needs no start."""
+        """Return the xattr that flags a replica's partial copy of a file, or "". This needs no start."""
         return ""
+
+    def is_partial_file(self, value: bytes) -> bool:
+        """Return whether this value of `partial_file_key` flags a partial copy. By default, any nonzero byte does."""
+        return any(value)
 
     # Optional: for a cluster above mirrors, the steps before and after their heal.
 

@@ -59,10 +59,10 @@ from .files import is_directory, last_name
 # The replica is read without its mirror, which would refuse an incomplete file.
 
 
-def incomplete_file_keys(graph: Graph, copy: str) -> list[str]:
-    """Return the xattr keys with which the mirrors above a replica flag an incomplete file."""
+def mirrors_above(graph: Graph, copy: str) -> list[Healable]:
+    """Return the mirrors above a replica that can flag an incomplete file."""
     above = [node for node in graph.nodes if any(each.name == copy for each in children_first(node)[:-1])]
-    return [key for mirror in find_all(above, Healable).values() if (key := mirror.partial_file_key())]
+    return [mirror for mirror in find_all(above, Healable).values() if mirror.partial_file_key()]
 
 
 @define
@@ -73,7 +73,7 @@ class OneCopy(VolumeTree):
     distribute link file is refused, because it would look like an empty file.
     """
 
-    marks: Sequence[str] = ()
+    mirrors: Sequence[Healable] = ()
     parts: int = field(init=False, default=0)
 
     @asynccontextmanager
@@ -85,7 +85,7 @@ class OneCopy(VolumeTree):
                 fact = f"{self.volume.graph.top.name} has only a link to this file, which is stored on {place}"
                 error = OSError(errno.ENODATA, fact, self.named(path))
                 raise with_remedies(error, [Remedy(f"read it with --copy {place}")])
-            if self.marks and await self._is_part(reader.file._fd.gfid):
+            if self.mirrors and await self._is_part(reader.file._fd.gfid):
                 self.parts += 1
                 fact = f"{self.named(path)}: {self.volume.graph.top.name} may have only a part of this file"
                 report(fact, [Remedy("check it, or read it from another replica")])
@@ -93,9 +93,10 @@ class OneCopy(VolumeTree):
 
     async def _is_part(self, gfid: Gfid) -> bool:
         with suppress(OSError):  # the reads will report any error
-            found = await self.volume.graph.top.lookup(Call(xdata=dict.fromkeys(self.marks, 1)), Loc(gfid))
-            values = map((found.xdata or {}).get, self.marks)
-            return any(isinstance(value, bytes) and any(value) for value in values)
+            tests = {mirror.partial_file_key(): mirror.is_partial_file for mirror in self.mirrors}
+            found = await self.volume.graph.top.lookup(Call(xdata=dict.fromkeys(tests, 1)), Loc(gfid))
+            xdata = found.xdata or {}
+            return any(isinstance(xdata.get(key), bytes) and test(xdata[key]) for key, test in tests.items())
         return False
 
 
@@ -139,7 +140,9 @@ async def cp(args: argparse.Namespace) -> int:
         raise UsageError(
             f"{target} is ambiguous", f"write {meant} for a path in the volume, or ./{target} for a local file"
         )
-    marks = [key for source in sources if args.copy is not None for key in await _require_copy(args, source, target)]
+    mirrors = [
+        each for source in sources if args.copy is not None for each in await _require_copy(args, source, target)
+    ]
     copies = argparse.Namespace(**{**vars(args), "top": args.copy})
     status, counts, began = 0, list[CopyCount](), time.monotonic()
     async with volumes(args) as volume_of, volumes(copies) as copy_of:
@@ -149,7 +152,7 @@ async def cp(args: argparse.Namespace) -> int:
             here: Tree = LocalTree()
             if isinstance(source, VolumePath):
                 volume = await read_from(source.spec)
-                here = VolumeTree(volume) if args.copy is None else OneCopy(volume, marks)
+                here = VolumeTree(volume) if args.copy is None else OneCopy(volume, mirrors)
             try:
                 count = await _copy(args, here, source, there, destination_of(source))
             except OSError as error:
@@ -210,8 +213,8 @@ def _brick_path_hint(args: argparse.Namespace, graph: Graph, source: str, spec: 
     return ""
 
 
-async def _require_copy(args: argparse.Namespace, source: VolumePath | str, target: VolumePath | str) -> list[str]:
-    """Validate `--copy`. Return the xattr keys that flag an incomplete file on that replica."""
+async def _require_copy(args: argparse.Namespace, source: VolumePath | str, target: VolumePath | str) -> list[Healable]:
+    """Validate `--copy`. Return the mirrors that can flag an incomplete file on that replica."""
     if isinstance(source, str):
         raise UsageError(f"{source}: --copy reads one replica of a volume", "write SPEC:/path")
     if isinstance(target, VolumePath) and is_same_spec(target.spec, source.spec):
@@ -228,7 +231,7 @@ async def _require_copy(args: argparse.Namespace, source: VolumePath | str, targ
     if passed := _readers_above(graph, args.copy):
         how = f"warning: {args.copy} is read as stored, bypassing {' and '.join(passed)} above it"
         report(how)
-    return incomplete_file_keys(graph, args.copy)
+    return mirrors_above(graph, args.copy)
 
 
 def _readers_above(graph: Graph, copy: str) -> list[str]:

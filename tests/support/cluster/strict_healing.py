@@ -49,7 +49,7 @@ def new_stores(names="abc"):
 
 
 @asynccontextmanager
-async def strict_volume(stores=None, **options):
+async def strict_volume(stores=None, above=lambda afr: afr, **options):
     """Open a volume that heals only on request, unless `self_heal_daemon` is given."""
     bricks = {name: Memory(f"disk-{name}", store=store) for name, store in (stores or new_stores()).items()}
     links = {name: FaultInjector(name, [brick]) for name, brick in bricks.items()}
@@ -58,7 +58,7 @@ async def strict_volume(stores=None, **options):
         [*links.values()],
         **{"strict_writes": True, "self_heal_daemon": False, "read_subvolume": "a", **options},
     )
-    async with volgraph.open(afr) as vol:
+    async with volgraph.open(above(afr)) as vol:
         yield StrictVolume(vol, afr, links, bricks)
 
 

@@ -49,6 +49,8 @@ FACTS = {
 
 RESURRECTS = "files that only it has will reappear, even if they were deleted since"
 """The caveat of accepting a disk that holds an earlier state of the volume."""
+OVERWRITES = "files that only it has will be removed"
+"""The same caveat with `strict-writes`."""
 RELISTINGS = 2
 """How many more times two replicas are listed before their entries count as different."""
 
@@ -169,6 +171,7 @@ class AfrStatus(Diagnosable):
         peer = "" if rejection.peer is None else self._name(rejection.peer)
         has_source = bool(members.admitted or members.rejected_as(Reject.INCOMPLETE) - members.resyncing)
         lost = frozenset[int]() if has_source else self._lost_witnesses()
+        caveat = OVERWRITES if self.afr.strict_writes else RESURRECTS
         match rejection.reason:
             case Reject.BLANK if has_source or lost:
                 # Accepting an empty mount point would put a replica on the system disk and strand newer files.
@@ -195,22 +198,22 @@ class AfrStatus(Diagnosable):
             case Reject.SAME_BRICK:
                 yield check_again(f"correct the host, port or directory of {name} or {peer} in {SPEC}; then")
             case Reject.REMOVED:
-                yield Remedy.run(f"to merge {name} with the others and list conflicts ({RESURRECTS})", "accept", name)
+                yield Remedy.run(f"to merge {name} with the others and list conflicts ({caveat})", "accept", name)
             case Reject.SUPERSEDED:
                 yield Remedy(f"put the newer disk in the place of {name}, or update {SPEC} if it is out of date")
                 if has_source or lost:
-                    yield Remedy.run(f"only if this disk is to replace the newer one ({RESURRECTS})", "accept", name)
+                    yield Remedy.run(f"only if this disk is to replace the newer one ({caveat})", "accept", name)
             case Reject.AMBIGUOUS:
                 yield check_again("remove the older disk; to see which was used last")
             case Reject.ROLLED_BACK if lost:
                 yield Remedy(f"bring back the disk of {self._names(lost, 'or')}, which has the newer state")
             case Reject.ROLLED_BACK:
-                yield Remedy.run(f"to bring {name} up to date ({RESURRECTS})", "accept", name)
+                yield Remedy.run(f"to bring {name} up to date ({caveat})", "accept", name)
             case Reject.INCOMPLETE:
                 marker = members[child].resync
                 sources = marker.sources if marker else ()
                 yield Remedy(f"bring {' and '.join(sources) or 'another replica'} back online, and heal")
-                if sources:
+                if sources and not self.afr.strict_writes:
                     yield Remedy.run(f"only if {' and '.join(sources)} is lost for good", "forget", sources[0])
             case Reject.UNREADABLE | Reject.UNWRITABLE:
                 yield Remedy.run(f"if {name} is to be filled from the other replicas", "accept", name)
@@ -325,6 +328,9 @@ class AfrStatus(Diagnosable):
     def _join(self, child: int, sources: Collection[int]) -> Iterator[Remedy]:
         name = self._name(child)
         yield Remedy(f"if the disk of {name} is not mounted, mount it")
+        if self.afr.strict_writes:
+            yield Remedy.run(f"otherwise give {name} an empty directory; then", "accept", name)
+            return
         yield Remedy.run(
             f"otherwise, to fill {name} from {self._names(sources)} and keep its files", "accept", name, "--join"
         )

@@ -97,6 +97,14 @@ def without_unconverted(admission: Admission, members: Members) -> Admission:
     return Admission(admission.admitted.difference(unmarked), {**admission.rejections, **unmarked})
 
 
+def without_restored(admission: Admission, members: Members) -> Admission:
+    """With `strict-writes`, a disk that a client has found rolled back must not vote, even without the witnesses."""
+    restored = {child: Rejection(Reject.ROLLED_BACK) for child in admission.admitted if members[child].marked_outdated}
+    if not restored:
+        return admission
+    return Admission(admission.admitted.difference(restored), {**admission.rejections, **restored})
+
+
 Rule: TypeAlias = Callable[[Evidence, int, Identity], Rejection | None]
 """Judges one child by its identity."""
 

@@ -44,7 +44,7 @@ from .. import superblock
 from ..changelog import Keys
 from ..replica_set import ReplicaSet
 from ..superblock import ID_BYTES, NO_ID, Identity, MemberOrder, Superblock, known_keys
-from .admission import UsedDisks, admit, agreeing, is_on_no_list, without_unconverted
+from .admission import UsedDisks, admit, agreeing, is_on_no_list, without_restored, without_unconverted
 from .clients import registration_keys
 from .generations import Generations
 from .mode import conflict_of, is_empty
@@ -429,7 +429,7 @@ class MembershipMonitor:
                 if self.settled:
                     self._converse(self._mark_if_empty())
                 return
-            admission = without_unconverted(admission, members)
+            admission = without_restored(without_unconverted(admission, members), members)
         self._first_use, self._next_write = admission.first_use, admission.write
         members.apply(admission)
         if admission.write is None or members.active != admission.admitted:  # a new mirror is not reported as down

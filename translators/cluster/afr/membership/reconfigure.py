@@ -43,6 +43,7 @@ from ..replica_set import ReplicaSet
 from ..replicas import Replicas
 from ..report import difference
 from ..scan import find_on, probe, visit_objects, walk
+from ..strict.rebuild import invalidate
 from ..superblock import NO_ID, Identity, Superblock, Tombstones
 from .admission import agreeing, is_on_no_list, was_removed
 from .clients import require_known_to_all, require_used_by_none, warn_of_first_release
@@ -291,6 +292,9 @@ async def accept(
         raise fail(errno.EINVAL, f"{afr.name} has no child '{name}'")
     require_matching_mode(afr)
     others = _resync_sources(afr, child)
+    if afr.strict_writes:
+        await _replace_disk(afr, monitor, markers, child, others)
+        return
     await _require_acceptable(afr, child, others, join)
     lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:accept"
     async with held(afr, sorted(others), afr.replicas.own_call(), lock, domain, wait=True):
@@ -312,6 +316,37 @@ async def accept(
         # By accepting a new disk the operator declares the previous one lost, and what only it could have healed.
         await _clear_markers(monitor, markers, others & _needing_only(afr, name))
         await _admit_rejected(afr, monitor, markers, child, others)
+    for each in (*sorted(others), child):
+        monitor.probe(each)
+
+
+async def _replace_disk(
+    afr: ReplicaSet, monitor: MembershipMonitor, markers: ResyncMarkers, child: int, others: frozenset[int]
+) -> None:
+    """Accept a child with `strict-writes`, which merges nothing: the disk must be empty, or a former replica."""
+    members, member = afr.replicas.members, afr.replicas.members[child]
+    is_known = member.state is State.ONLINE or member.is_rejected(Reject.SUPERSEDED)
+    is_known = is_known or bool(await _ids(afr, child) and await foreign(afr, child, others) is None)
+    if not is_known and await has_files(afr, child):
+        raise refusal(
+            errno.ENOTEMPTY,
+            f"{member.name} is not accepted: it has files from outside {afr.name}, which strict-writes cannot merge",
+            Remedy("if it is the wrong disk, put the right one in"),
+            Remedy(f"otherwise give {member.name} an empty directory, and copy the files into the volume afterwards"),
+        )
+    await _require_acceptable(afr, child, others, join=False)
+    lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:accept"
+    async with held(afr, sorted(others), afr.replicas.own_call(), lock, domain, wait=True):
+        for each in (*sorted(others), child):  # another client may have accepted it, and be using it
+            monitor.probe(each)
+        await monitor.quiet()
+        if child in members.admitted:
+            return
+        await report_possible_loss(afr, others - members.resyncing, on={*others, child})
+        await _clear_markers(monitor, markers, others & _needing_only(afr, member.name))
+        await invalidate(afr, child)
+        await markers.begin(child, others, all_blamed=True)
+        await _write_lists(afr, monitor, child, others, member.rolled_back, await _tombstones(afr, others), {})
     for each in (*sorted(others), child):
         monitor.probe(each)
 

@@ -14,6 +14,7 @@ from volgraph.graph.admin import Finding, Remaining
 from volgraph.graph.healing import Backlog, HealReport, HealRequest
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.walk import fill_paths
+from volgraph.translators.common.parking import RECORD_KEY
 
 from ..admin import AfrAdmin
 from ..heal.history import history_of
@@ -81,6 +82,12 @@ class StrictAdmin(AfrAdmin):
 
     async def explain(self, report: HealReport, compare: Collection[Gfid] = ()) -> HealReport:
         return await fill_paths(self.afr, report)
+
+    def partial_file_key(self) -> str:
+        return RECORD_KEY
+
+    def is_partial_file(self, value: bytes) -> bool:
+        return rules.Record.unpack(value).partial
 
     async def prepare(self, verify: bool) -> bool:
         """No replica is a pool, so none has lost files."""

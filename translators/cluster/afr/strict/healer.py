@@ -367,7 +367,9 @@ class HealRun:
 
 
 def _failed(item: HealItem, error: OSError) -> HealItem:
-    if not isinstance(error, OnlyPartialCopies):
+    if error.errno == errno.ENOTCONN:
+        item.reason, item.conflicts = "too few complete replicas are online", ()
+    elif not isinstance(error, OnlyPartialCopies):
         item.reason, item.errors, item.conflicts = str(error.strerror), replica_errors(error), ()
     elif error.gfid != item.gfid:
         item.reason, item.code, item.conflicts = "another directory must be healed first", HealCode.BLOCKED, ()

@@ -73,7 +73,8 @@ class Survey:
             item.reason, choices = "the copies differ: one was changed outside the volume", rules.sources(self.copies)
         elif self.stale & absent:
             item.reason = f"waiting for {' and '.join(names(afr, self.stale & absent))}"
-        if choices:
+        empty = {each for each in choices if self.copies[each].record.partial and not self.iatts[each].size}
+        if choices := choices - empty or choices:
             versions = {afr.replicas.name_of(replica): self.iatts[replica] for replica in sorted(choices)}
             item.conflicts = (Conflict.between(item.reason, versions),)
         return item

@@ -8,6 +8,8 @@ import pytest
 from tests.support.cluster.shared_mirror import shared_mirror
 from tests.support.cluster.strict_healing import change, populate, strict_volume
 from volgraph.graph.admin import Membership, SelfHealing, find
+from volgraph.translators import Afr, Memory
+from volgraph.translators.cluster.afr.heal.context import HealContext
 from volgraph.translators.cluster.afr.strict.recovery import Recovery
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -175,3 +177,27 @@ async def test_eject_is_refused_while_replica_is_needed():
         await s.cut("c")
         with pytest.raises(OSError, check=lambda error: error.errno == errno.EBUSY):
             await members.prepare_eject("a")
+
+
+@pytest.mark.parametrize("fault", ["outages", "power loss"])
+async def test_outer_mirror_never_applies_its_rules_to_a_strict_one(fault, monkeypatch):
+    inspect, inspected = HealContext.inspect, set()
+
+    def spy(self, *args, **options):
+        inspected.add(self.afr.name)
+        return inspect(self, *args, **options)
+
+    monkeypatch.setattr(HealContext, "inspect", spy)
+    async with strict_volume(above=lambda afr: Afr("outer", [afr, Memory("d")], self_heal_daemon=False)) as s:
+        await populate(s.vol)
+        for name in "abc" if fault == "outages" else [""]:
+            await s.cut(name)
+            await s.vol.write_bytes("/f", b"newer")
+        await s.cut("")
+        for brick in s.bricks.values() if fault == "power loss" else ():
+            brick.crash("synced")
+            brick.restart()
+        await s.vol.graph.top.heal(full=True)
+        assert (await s.vol.heal(verify=True)).clean
+        await s.assert_converged()
+        assert (s.tree("c")["/f"], inspected) == (b"newer", {"outer"})

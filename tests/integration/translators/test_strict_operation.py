@@ -1,0 +1,167 @@
+"""The operator's commands on a mirror with `strict-writes`, with real servers."""
+
+import json
+import os
+import shutil
+import subprocess
+from contextlib import ExitStack
+
+import pytest
+
+import volgraph
+from tests.support.commands import VOLGRAPH, command
+from tests.support.mirrors import mirror_volfile
+from tests.support.partitions.cluster import active_replicas, mirror_spec
+from tests.support.scenarios.serving import BRICK, Served, client
+from tests.support.waiting import wait_until
+from volgraph.translators.cluster.afr.strict.rules import Record
+from volgraph.translators.common.parking import RECORD_KEY
+
+SPEC = "strict.vol"
+
+
+def brick_spec(directory):
+    return BRICK.replace("brick", directory.name).replace("{directory}", str(directory))
+
+
+@pytest.fixture
+def servers(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with ExitStack() as stack:
+        for name in "abc":
+            os.mkdir(name)
+        servers = {name: stack.enter_context(Served(tmp_path, name, brick_spec(tmp_path / name))) for name in "abc"}
+        ports = {name: server.port for name, server in servers.items()}
+        (tmp_path / SPEC).write_text(mirror_spec(ports, "strict-writes on", "self-heal-daemon off"))
+        with volgraph.open_sync(SPEC) as vol:
+            vol.mkdir("/d")
+            vol.write_bytes("/d/f", b"old")
+            vol.write_bytes("/removed", b"old")
+        yield servers
+
+
+def run(status, *words):
+    done = command(*words)
+    assert done.returncode == status, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def codes():
+    return {each["code"] for each in json.loads(command("status", "--format", "json", SPEC).stdout)["findings"]}
+
+
+def change():
+    with volgraph.open_sync(SPEC) as vol:
+        vol.write_bytes("/d/f", b"new")
+        vol.unlink("/removed")
+
+
+def assert_current(brick):
+    assert (brick / "d/f").read_bytes() == b"new"
+    assert not (brick / "removed").exists()
+    status = json.loads(run(0, "status", "--format", "json", SPEC))
+    assert (status["verdict"], status["parked"]) == ("healthy", 0)
+
+
+def give_new_disk(server):
+    server.stop()
+    shutil.rmtree(server.name)
+    os.mkdir(server.name)
+    server.start()
+
+
+def test_status_heal_and_scrub_after_an_outage(servers, tmp_path):
+    servers["c"].kill()
+    change()
+    assert "/d/f" in run(1, "heal", SPEC)
+    servers["c"].start()
+    assert codes() == {"stale"}
+    assert "/d/f" in run(1, "heal", "--info", SPEC)
+    assert (tmp_path / "c/d/f").read_bytes() == b"old"
+    assert "/d/f" in run(0, "heal", "--rate", "1MB", f"{SPEC}:/d")
+    run(0, "heal", "--until-healthy", "60", SPEC)
+    assert_current(tmp_path / "c")
+
+    (tmp_path / "a/d/f").write_bytes(b"rot")
+    assert "/d/f" in run(0, "scrub", SPEC)
+    assert [each.read_bytes() for each in (tmp_path / "b/d").glob("f.conflict-a-*")] == [b"rot"]
+    assert_current(tmp_path / "a")
+
+
+def test_running_client_notices_the_end_of_a_resync(servers, tmp_path):
+    change()
+    with volgraph.open_sync(SPEC) as vol, volgraph.open_sync(SPEC) as operator:
+        give_new_disk(servers["c"])
+        wait_until(lambda: "c" in operator.graph.top.kept_out)
+        operator.heal("/d/f", accept="c")
+        wait_until(lambda: "c" in active_replicas(vol))
+        assert vol.graph.top.replicas.resyncing
+        run(0, "accept", SPEC, "c")
+        wait_until(lambda: not vol.graph.top.replicas.resyncing)
+    assert_current(tmp_path / "c")
+
+
+def test_restored_backup_brings_nothing_back(servers, tmp_path):
+    servers["c"].stop()
+    subprocess.run(["cp", "-a", "c", "backup"], check=True)
+    servers["c"].start()
+    change()
+    servers["c"].stop()
+    shutil.rmtree("c")
+    os.rename("backup", "c")
+    servers["c"].start()
+    assert "rolled-back" in codes()
+    run(0, "accept", SPEC, "c")
+    assert_current(tmp_path / "c")
+
+
+def test_replacing_a_majority_needs_anyway(servers, tmp_path):
+    change()
+    for name in "bc":
+        give_new_disk(servers[name])
+    run(1, "accept", SPEC, "b")
+    assert "resyncing" not in codes()
+    run(1, "accept", SPEC, "b", "--anyway")
+    run(0, "accept", SPEC, "c", "--anyway")
+    for name in "bc":
+        assert_current(tmp_path / name)
+
+
+def test_partial_copies_are_listed_copied_with_a_warning_and_resolved(servers, tmp_path):
+    servers["c"].stop()
+    change()
+    with volgraph.open_sync(client("b", servers["b"], "b")) as brick:
+        record = Record.unpack(brick.getxattr("/d/f", RECORD_KEY))
+        brick.setxattr("/d/f", RECORD_KEY, record._replace(partial=True).pack())
+    servers["c"].start()
+    give_new_disk(servers["a"])
+    assert "source=CHILD" in run(0, "status", SPEC)
+    run(1, "accept", SPEC, "a")
+    assert codes() >= {"conflicts", "partial-copies"}
+    assert "source=b" in run(1, "heal", "--info", SPEC)
+    assert "/d/f" in run(0, "cp", "--copy", "b", f"{SPEC}:/d/f", "partial")
+    assert not run(0, "cp", "--copy", "c", f"{SPEC}:/d/f", "complete")
+    run(1, "resolve", f"{SPEC}:/d/f", "source=b")  # the resync is left
+    run(0, "heal", SPEC)
+    assert_current(tmp_path / "a")
+
+
+def test_keeper_ejects_one_disk_but_not_two_and_heals_it_afterwards(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in "abc":
+        os.mkdir(name)
+    (tmp_path / SPEC).write_text(mirror_volfile(*(tmp_path / name for name in "abc"), options=["strict-writes on"]))
+    run(0, "status", SPEC)
+    assert not os.listdir("a")
+    with ExitStack() as stack:
+        keeper = stack.enter_context(subprocess.Popen([*VOLGRAPH, "keep", SPEC], stdout=subprocess.PIPE))
+        stack.callback(keeper.terminate)
+        assert keeper.stdout.readline()
+        run(0, "eject", SPEC, "c")
+        run(1, "eject", SPEC, "b")
+        with volgraph.open_sync(SPEC) as vol:
+            vol.mkdir("/d")
+            vol.write_bytes("/d/f", b"new")
+        run(0, "eject", "--undo", SPEC, "c")
+        wait_until(lambda: (tmp_path / "c/d/f").exists() and not codes())
+    assert_current(tmp_path / "c")
