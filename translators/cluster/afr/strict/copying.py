@@ -131,6 +131,7 @@ class Copier:
         self._transaction, self._hold, self.source = transaction, hold, source
         self._call, self._fd = hold.call, Fd(hold.gfid)
         self._images: dict[int, Image] = {}
+        self._equal: dict[frozenset[int], bool] = {}
         self.created: list[Gfid] = []
         """The placeholders that were created for entries."""
 
@@ -145,7 +146,23 @@ class Copier:
             self._images[replica] = Image(found.iatt, own_xattrs(hold.afr.replicas.keys, xdata), entries, is_edited)
         return self._images[replica]
 
+    async def follow_majority(self, candidates: Collection[int]) -> None:
+        """Prefer a source that most candidates equal, so that an interruption leaves the fewest partial copies."""
+        preferred = self.source
+        for source in sorted(candidates, key=lambda each: (each != preferred, each)):
+            self.source = source
+            with suppress(QuorumLost):
+                equal = [each == self.source or await self.is_equal(each) for each in sorted(candidates)]
+                if rules.is_majority(sum(equal), len(candidates)):
+                    return
+        self.source = preferred
+
     async def is_equal(self, replica: int) -> bool:
+        if (pair := frozenset((self.source, replica))) not in self._equal:
+            self._equal[pair] = await self._compare(replica)
+        return self._equal[pair]
+
+    async def _compare(self, replica: int) -> bool:
         good, image = await self.image(self.source), await self.image(replica)
         if good.signature != image.signature:
             return False
@@ -291,6 +308,7 @@ class Copier:
             await self._take_from_parent(replica, gfid)
             await self._link(replica, name, gfid)
         self._images.pop(replica, None)
+        self._equal.clear()
 
     async def _create(self, replica: int, name: bytes, like: Iatt) -> None:
         """Create a placeholder. Raise EEXIST if the replica has the object."""
