@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 import stat as mode_bits
-from collections.abc import AsyncGenerator, Awaitable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Collection, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import pairwise
