@@ -5,6 +5,7 @@ import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import anyio
 import pytest
 
 from tests.support.protocol.wired import wired
@@ -240,3 +241,18 @@ def test_unprivileged_brick_parks_and_syncs_without_permissions(mode: int) -> No
 
     with users_folder() as directory:
         as_user("asyncio", scenario, directory)
+
+
+@pytest.mark.parametrize("metadata", MODES)
+async def test_copy_of_brick_keeps_parked_objects(tmp_path: Path, metadata: str) -> None:
+    (tmp_path / "old").mkdir()
+    async with Graph(brick := Posix("brick", directory=tmp_path / "old", metadata=metadata)):
+        await make(brick, "directory", A, at(b"a"))
+        await make(brick, "file", B, at(b"b", A))
+        await make(brick, "file", C, at(b"c"))
+        await brick.rmdir(FORCED, at(b"a"))
+        await brick.unlink(STRICT, at(b"c"))
+    await anyio.run_process(["cp", "-a", "old", "new"], cwd=tmp_path)
+    async with Graph(brick := Posix("brick", directory=tmp_path / "new")):
+        assert [entry.gfid for entry in await entries(brick) + await entries(brick, A)] == [A, C, B]
+        assert [await record(brick, gfid) for gfid in (A, B, C)] == [b"born"] * 3

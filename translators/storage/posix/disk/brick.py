@@ -657,6 +657,7 @@ class Brick:
     def remove_leftovers(self, gfid: Gfid) -> None:
         """Remove what a crash left of an object that no longer exists."""
         self._uncleaned.pop(gfid, None)
+        self.parking.forget(gfid)
         self.index.drop(INDEXES, gfid)
         self.missed.removed(gfid)
         self.directories.drop(gfid)

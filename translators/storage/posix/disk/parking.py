@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import DAMAGED
 from volgraph.translators.common.parking import PARKING_GFID, CopyState, parked_name, parse_parked_name
 
 from .handles import NEW, sync_directory
@@ -178,7 +179,11 @@ class Parking:
         """Repair the handles of the parked objects, which no lookup by name would do."""
         if self.exists:
             for gfid in list(self.names):
-                self._repair(gfid)
+                try:
+                    self._repair(gfid)
+                except OSError as error:
+                    if error.errno not in DAMAGED:  # one damaged object must not keep the brick from starting
+                        raise
             self.sync()
 
     def _repair(self, gfid: Gfid) -> None:
