@@ -156,7 +156,7 @@ async def _destroy_parked(brick: Translator) -> None:
         for entry in entries:
             if entry.kind == DIRECTORY and directory == PARKING_GFID:  # park its entries for the next pass
                 await remove_entries(parse_parked_name(entry.name)[0], CALL.with_xdata(Request.FORCE.xdata))
-            await (brick.rmdir if entry.kind == DIRECTORY else brick.unlink)(
+            await (brick.rmdir if entry.iatt is not None and entry.iatt.is_dir else brick.unlink)(
                 call, Loc(parent=directory, name=entry.name)
             )
         return bool(entries)
