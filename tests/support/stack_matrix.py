@@ -1,5 +1,7 @@
 """Stacks of built-in translators in any order, on real directories and loopback servers."""
 
+import itertools
+import os
 import shutil
 import socket
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
@@ -7,6 +9,11 @@ from random import Random
 
 import volgraph
 from volgraph.graph import Seams
+from volgraph.testing.model.reference import PlainDirectory
+from volgraph.testing.model.rules import LeftOut
+from volgraph.testing.model.runner import Machine, Tally
+from volgraph.testing.model.steps import Plan
+from volgraph.testing.model.subject import StackedDirectory
 from volgraph.translators import (
     Afr,
     Cipher,
@@ -24,6 +31,7 @@ from volgraph.translators import (
 
 KINDS = ("afr", "unify", "distribute", "shard", "cipher", "trash", "follow", "write-behind", "read-ahead", "server")
 CLUSTERS = ("afr", "unify", "distribute")
+FILE_BYTES = 150_000  # three blocks of shard
 
 
 class Stack:
@@ -116,3 +124,65 @@ class Stack:
             self.volumes.append(volgraph.Volume(graph))
             port = server.port
         return Client(name, remote_host=f"127.0.0.1:{port}", remote_subvolume=child.name)
+
+
+class Model:
+    """A plain directory that receives the same steps as a stack, across reopens."""
+
+    def __init__(self, stack, random):
+        self.stack, self.random, self.changes = stack, random, 0
+        (stack.root / "plain").mkdir(0o755)
+        plain = PlainDirectory(os.fsencode(stack.root / "plain"))
+        excluded = {"umask": "it would outlast the test"}
+        if "trash" in stack.kinds:
+            excluded["nlink"] = "a removed file that is still open has a link in the trash"
+        self.machine = Machine(plain, None, Tally(), LeftOut(excluded))
+
+    @asynccontextmanager
+    async def opened(self):
+        """Open the stack, and compare everything before and after the block."""
+        async with self.stack.opened() as vol:
+            self.machine.stack = StackedDirectory(vol)
+            try:
+                await self.machine.compare_all()
+                yield vol
+                await self.machine.compare_all()
+            finally:
+                self.machine.plain.close_all()
+
+    async def change(self, after_step=None):
+        """Change the files of the previous call in every way, create new ones, and add random steps."""
+        old, new = b"d%d" % self.changes, b"d%d" % (self.changes + 1)
+        if not self.changes:
+            await self.machine.get_ready()
+        self.changes += 1
+        steps = [
+            ("mkdir", new, 0o755),
+            *(("write_bytes", b"%s/%d" % (new, each), self.random.randbytes(FILE_BYTES)) for each in range(4)),
+            ("unlink", old + b"/0"),
+            ("truncate", old + b"/1", 70_000),
+            ("link", old + b"/2", new + b"/link"),
+            ("rename", old + b"/3", new + b"/3"),
+            ("rename", old, new + b"/old"),
+            ("open", 0, b"temporary", "w+b", 0o600),
+            ("unlink", b"temporary"),
+            ("pwrite", 0, b"text", 100_000),
+            ("ftruncate", 0, 10),
+            ("close", 0),
+        ]
+        plan = Plan.drawn(self.random)
+        for step in itertools.chain(steps, plan.play(self.machine.possible, self.machine.scene(plan))):
+            await self.machine.make(step)
+            if after_step is not None:
+                await after_step()
+        for slot in list(self.machine.plain.files):
+            await self.machine.make(("close", slot))
+
+
+async def assert_heals(vol, verify=False):
+    report = await vol.heal(verify=verify)
+    assert report.clean, report
+    health = await vol.health()
+    assert health.verdict == "healthy", str(health)
+
+

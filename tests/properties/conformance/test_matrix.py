@@ -4,23 +4,16 @@ CI runs all pairs and the triples that have failed before. `make soak` runs all 
 """
 
 import itertools
-import os
-from contextlib import asynccontextmanager
 from random import Random
 
 import anyio
 import pytest
 
 from tests.support.cases import soak_except
-from tests.support.stack_matrix import CLUSTERS, KINDS, Stack
+from tests.support.stack_matrix import CLUSTERS, FILE_BYTES, KINDS, Model, Stack, assert_heals
 from volgraph.graph import misplaced_nodes
 from volgraph.graph.admin import Following, find_all
 from volgraph.graph.status import Code
-from volgraph.testing.model.reference import PlainDirectory
-from volgraph.testing.model.rules import LeftOut
-from volgraph.testing.model.runner import Machine, Tally
-from volgraph.testing.model.steps import Plan
-from volgraph.testing.model.subject import StackedDirectory
 
 pytestmark = pytest.mark.anyio
 
@@ -42,7 +35,6 @@ MISPLACED_BELOW = {
     "cipher": {"cipher"},
 }
 """The expected reports, so that a declaration cannot exempt further stacks unnoticed."""
-FILE_BYTES = 150_000  # three blocks of shard
 
 
 @pytest.mark.parametrize("order", [*PAIRS, *soak_except(TRIPLES, ci=CI_TRIPLES)])
@@ -64,64 +56,6 @@ async def test_stack_works_or_is_reported(order, tmp_path):
             await check_trash_restore(stack)
         if "follow" in stack.kinds:
             await check_offsite_restore(stack)
-
-
-class Model:
-    """A plain directory that receives the same steps as a stack, across reopens."""
-
-    def __init__(self, stack, random):
-        self.stack, self.random, self.changes = stack, random, 0
-        (stack.root / "plain").mkdir(0o755)
-        plain = PlainDirectory(os.fsencode(stack.root / "plain"))
-        excluded = {"umask": "it would outlast the test"}
-        if "trash" in stack.kinds:
-            excluded["nlink"] = "a removed file that is still open has a link in the trash"
-        self.machine = Machine(plain, None, Tally(), LeftOut(excluded))
-
-    @asynccontextmanager
-    async def opened(self):
-        """Open the stack, and compare everything before and after the block."""
-        async with self.stack.opened() as vol:
-            self.machine.stack = StackedDirectory(vol)
-            try:
-                await self.machine.compare_all()
-                yield vol
-                await self.machine.compare_all()
-            finally:
-                self.machine.plain.close_all()
-
-    async def change(self):
-        """Change the files of the previous call in every way, create new ones, and add random steps."""
-        old, new = b"d%d" % self.changes, b"d%d" % (self.changes + 1)
-        if not self.changes:
-            await self.machine.get_ready()
-        self.changes += 1
-        steps = [
-            ("mkdir", new, 0o755),
-            *(("write_bytes", b"%s/%d" % (new, each), self.random.randbytes(FILE_BYTES)) for each in range(4)),
-            ("unlink", old + b"/0"),
-            ("truncate", old + b"/1", 70_000),
-            ("link", old + b"/2", new + b"/link"),
-            ("rename", old + b"/3", new + b"/3"),
-            ("rename", old, new + b"/old"),
-            ("open", 0, b"temporary", "w+b", 0o600),
-            ("unlink", b"temporary"),
-            ("pwrite", 0, b"text", 100_000),
-            ("ftruncate", 0, 10),
-            ("close", 0),
-        ]
-        plan = Plan.drawn(self.random)
-        for step in itertools.chain(steps, plan.play(self.machine.possible, self.machine.scene(plan))):
-            await self.machine.make(step)
-        for slot in list(self.machine.plain.files):
-            await self.machine.make(("close", slot))
-
-
-async def assert_heals(vol, verify=False):
-    report = await vol.heal(verify=verify)
-    assert report.clean, report
-    health = await vol.health()
-    assert health.verdict == "healthy", str(health)
 
 
 async def check_reported(stack):

@@ -1,0 +1,56 @@
+"""Mirrors with `strict-writes` keep the contracts, and other translators work above them during rolling outages."""
+
+import tempfile
+from itertools import product
+from random import Random
+
+import anyio
+import pytest
+
+from tests.support.cases import soak, soak_except
+from tests.support.stack_matrix import KINDS, Model, assert_heals
+from tests.support.strict_stacks import StrictStack, strict_volume
+from volgraph.testing import check_conformance
+from volgraph.testing.conformance import contracts
+from volgraph.translators import Memory, Posix
+
+VOLUMES = soak_except(
+    product(["memory", "xattr", "sidecar", "served"], ["healthy", "degraded", "rolling"], [False, True], ["asyncio", "trio"]),
+    ci=[
+        ("memory", "healthy", False, "asyncio"),
+        ("memory", "rolling", True, "trio"),
+        ("xattr", "degraded", False, "asyncio"),
+    ],
+)
+
+
+@pytest.mark.parametrize(("bricks", "state", "strict_reads", "backend"), VOLUMES)
+def test_contracts_hold(bricks, state, strict_reads, backend, tmp_path):
+    def brick(name):
+        if bricks in ("memory", "served"):
+            return Memory(name)
+        return Posix(name, directory=tempfile.mkdtemp(dir=tmp_path), metadata=bricks)
+
+    def volume():
+        return strict_volume([*map(brick, "abc")], state, bricks == "served", strict_reads=strict_reads)
+
+    check_conformance(brick=volume, backend=backend, only=contracts(brick=False), examples=2)
+
+
+DEEPER = ["afr/server", "trash/shard", "shard/cipher", "shard/distribute", "afr/unify", "unify/server", "shard/server"]
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("on_disk", "seed"), [(False, 0), soak(True, 1), *(soak(False, seed) for seed in range(2, 8))])
+@pytest.mark.parametrize("order", soak_except([*KINDS, *DEEPER], ci=KINDS))
+async def test_stack_matches_directory_during_rolling_outages(order, on_disk, seed, tmp_path):
+    stack = StrictStack(order, tmp_path, on_disk, strict_reads=seed % 3 == 2)
+    model = Model(stack, Random(f"{order} {seed}"))
+    with anyio.fail_after(300):
+        async with model.opened():
+            await model.change(stack.roll)
+        async with model.opened() as vol:
+            await model.change(stack.roll)
+            await model.machine.compare_all()
+            await stack.restore()
+            await assert_heals(vol)
