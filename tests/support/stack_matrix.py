@@ -184,5 +184,3 @@ async def assert_heals(vol, verify=False):
     assert report.clean, report
     health = await vol.health()
     assert health.verdict == "healthy", str(health)
-
-

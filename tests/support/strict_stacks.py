@@ -32,7 +32,7 @@ async def set_offline(mirror, replica):
 
 async def all_online(mirror):
     with anyio.fail_after(HANG_SECONDS):
-        while len(mirror.replicas.up) < len(mirror.children):
+        while len(mirror.replicas.up) < len(mirror.children):  # noqa: ASYNC110
             await anyio.sleep(0.001)
 
 

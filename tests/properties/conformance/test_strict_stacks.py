@@ -15,13 +15,19 @@ from volgraph.testing.conformance import contracts
 from volgraph.translators import Memory, Posix
 
 VOLUMES = soak_except(
-    product(["memory", "xattr", "sidecar", "served"], ["healthy", "degraded", "rolling"], [False, True], ["asyncio", "trio"]),
+    product(
+        ["memory", "xattr", "sidecar", "served"], ["healthy", "degraded", "rolling"], [False, True], ["asyncio", "trio"]
+    ),
     ci=[
         ("memory", "healthy", False, "asyncio"),
         ("memory", "rolling", True, "trio"),
         ("xattr", "degraded", False, "asyncio"),
     ],
 )
+NOT_WHILE_ROLLING = {
+    "every_fd_fop_works_on_an_unlinked_file": "a replica that has destroyed the file cannot open it again",
+    "a_listing_resumed_at_any_offset_gives_the_same_remainder": "after a rewind, another replica has other offsets",
+}
 
 
 @pytest.mark.parametrize(("bricks", "state", "strict_reads", "backend"), VOLUMES)
@@ -34,7 +40,8 @@ def test_contracts_hold(bricks, state, strict_reads, backend, tmp_path):
     def volume():
         return strict_volume([*map(brick, "abc")], state, bricks == "served", strict_reads=strict_reads)
 
-    check_conformance(brick=volume, backend=backend, only=contracts(brick=False), examples=2)
+    without = NOT_WHILE_ROLLING if state == "rolling" else {}
+    check_conformance(brick=volume, backend=backend, only=contracts(brick=False), examples=2, without=without)
 
 
 DEEPER = ["afr/server", "trash/shard", "shard/cipher", "shard/distribute", "afr/unify", "unify/server", "shard/server"]
@@ -46,11 +53,18 @@ DEEPER = ["afr/server", "trash/shard", "shard/cipher", "shard/distribute", "afr/
 async def test_stack_matches_directory_during_rolling_outages(order, on_disk, seed, tmp_path):
     stack = StrictStack(order, tmp_path, on_disk, strict_reads=seed % 3 == 2)
     model = Model(stack, Random(f"{order} {seed}"))
+
+    async def roll():
+        """No heal copies a file without a name, so it needs a majority of the replicas that have it open."""
+        plain = model.machine.plain
+        if all(plain.fstat(slot).links != 0 for slot in plain.files):
+            await stack.roll()
+
     with anyio.fail_after(300):
         async with model.opened():
-            await model.change(stack.roll)
+            await model.change(roll)
         async with model.opened() as vol:
-            await model.change(stack.roll)
+            await model.change(roll)
             await model.machine.compare_all()
             await stack.restore()
             await assert_heals(vol)

@@ -295,6 +295,13 @@ class OpenFiles:
         if slot.following is not None:
             await slot.following
 
+    async def follow_all(self, gfid: Gfid) -> None:
+        """Open a file's fds wherever they are missing, before the copies there are destroyed."""
+        for fd in [fd for fd, of in self._pinned.items() if of == gfid]:
+            slot: OpenFd = fd.slots.get(self._afr, ANONYMOUS)
+            if slot.missing & self._afr.replicas.up and not slot.lost:
+                await self.follow(fd, slot, again=True)
+
     async def _reopen(self, fd: Fd, slot: OpenFd) -> None:
         """Open the fd where it is missing, and reacquire its locks there."""
         afr = self._afr

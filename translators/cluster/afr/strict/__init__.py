@@ -35,5 +35,5 @@ class StrictMirror:
         self.holds = Holds(afr)
         self.recovery = Recovery(afr, self.holds)
         self.sweeper = Sweeper(afr, self.holds, self.recovery)
-        self.reader = Reader(afr, self.holds, self.recovery)
+        self.reader = Reader(afr, self.holds, self.recovery, self.sweeper)
         self.names = Names(afr, self.holds, self.recovery, self.sweeper)

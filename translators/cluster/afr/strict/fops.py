@@ -8,6 +8,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
+from stat import S_ISVTX
 from typing import Any, TypeVar
 
 import attrs
@@ -17,6 +18,7 @@ from volgraph.graph import (
     NULL_GFID,
     ROOT_LOC,
     Acknowledged,
+    Attributes,
     Buffer,
     Call,
     Changed,
@@ -38,12 +40,12 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import is_outcome_unknown
 from volgraph.graph.translator import FopTable
-from volgraph.graph.xdata import MISSED_KEY, SUSPECT_KEY
+from volgraph.graph.xdata import DRIFT_KEY, MISSED_KEY, SETTLE_KEY, SUSPECT_KEY
 
 from ..assembly import Assembly
 from ..changelog import hide_own, refuse_hidden, refuse_own
 from ..locks.open_fds import CREATION_FLAGS, NOT_FOR_CHILDREN, Missing, not_open
-from ..quorum import combined_error
+from ..quorum import combined_error, with_agreed_drift
 from ..read.inspection import ABSENT
 from ..scan import INDEX_AT, INDICES
 from ..txn.inode_write import dated
@@ -67,7 +69,8 @@ class StrictFops:
     def table(self) -> FopTable:
         """Return the fops. Those in one group differ only by the name that is sent to the replicas."""
         groups: Mapping[Callable[..., Awaitable[Any]], str] = {
-            self._read: "stat fstat access readlink seek rchecksum",
+            self._stat: "stat fstat",
+            self._read: "access readlink seek rchecksum",
             self._list: "readdir readdirp",
             self._getxattr: "getxattr fgetxattr",
             self._setxattr: "setxattr fsetxattr",
@@ -109,6 +112,16 @@ class StrictFops:
     async def _read(self, fop: str, call: Call, target: T, *args: Any) -> Any:
         there, children = await self._object(call, target), self._afr.children
         return await self._reader.read(there, lambda each: getattr(children[each], fop)(call, there, *args))
+
+    async def _stat(self, fop: str, call: Call, target: T) -> Attributes:
+        if call.asked(SETTLE_KEY) is not None:
+            self._afr.replicas.expire(target.gfid)
+        reply: Attributes = await self._read(fop, call, target)
+        reply.iatt = await self._reader.with_links(reply.iatt)
+        if reply.xdata and DRIFT_KEY in reply.xdata:
+            outcomes = await self._afr.fencing.fan_out(getattr(Translator, fop), call, target)
+            reply.xdata = with_agreed_drift(reply.xdata, outcomes)
+        return reply
 
     def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Awaitable[Data]:
         self._afr.files.opened_for(fd, os.O_RDONLY)
@@ -230,8 +243,13 @@ class StrictFops:
         await self._holds.close(fd.gfid)
         return reply
 
-    def _setattr(self, fop: str, call: Call, target: T, new: NewAttributes) -> Awaitable[Changed]:
-        return self._change(fop, call, target, dated(self._afr, new))
+    async def _setattr(self, fop: str, call: Call, target: T, new: NewAttributes) -> Changed:
+        there = await self._object(call, target)
+        reply: Changed = await self._change(fop, call, there, dated(self._afr, new))
+        if (new.mode or 0) & S_ISVTX:  # `Names` reads this bit from the hold
+            self._holds.expire(there.gfid)
+        reply.post = reply.post and await self._reader.with_links(reply.post)
+        return reply
 
     def _setxattr(self, fop: str, call: Call, target: T, values: Mapping[str, bytes], flags: int = 0) -> Awaitable[Any]:
         if fop == "setxattr" and SUSPECT_KEY in values:
@@ -302,7 +320,7 @@ class StrictFops:
             raise fail(errno.EISDIR, loc.name)
         fd.gfid = found.iatt.gfid
         _, missing = await self._open(call, Loc(fd.gfid), flags, fd)
-        iatt = (await self._read("fstat", call, fd)).iatt if flags & os.O_TRUNC else found.iatt
+        iatt = (await self._stat("fstat", call, fd)).iatt if flags & os.O_TRUNC else found.iatt
         return Made(iatt, found.postparent, found.postparent), missing
 
     async def link(self, call: Call, old: Loc, new: Loc) -> Made:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from stat import S_ISVTX
 from typing import Any
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, Made, Removed, Renamed, Xdata, fail
@@ -15,6 +16,7 @@ from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.xdata import STRICT_KEY
 from volgraph.translators.common.parking import RECORD_KEY, STILL_LINKED_KEY, CopyState, Request
 from volgraph.translators.storage.base import check_name, requested_gfid
+from volgraph.translators.storage.permissions import exempt
 
 from ..replica_set import ReplicaSet
 from .copying import find
@@ -45,6 +47,11 @@ class Names:
         replica = self._afr.choice.of(directory.members, directory.gfid)
         found = await find(directory, replica, Loc(parent=directory.gfid, name=name))
         return None if found is None else found[0]
+
+    def _maybe_stale(self, call: Call, objects: Iterable[Iatt | Loc | None]) -> list[Gfid]:
+        """Return the objects that a change must hold, because bricks check the caller against their owner or mode."""
+        gfids = () if exempt(call) else [each.gfid for each in objects if each is not None]
+        return [gfid for gfid in gfids if not self._afr.replicas.all_good(gfid)]
 
     # --- creating -----------------------------------------------------------------------------------------------------
 
@@ -81,6 +88,7 @@ class Names:
             raise fail(errno.EEXIST, gfid)
         made: Made = self._reply(outcomes, gfid)
         self._recovery.hints[gfid].entry = Loc(parent=loc.parent, name=loc.name)
+        self._recovery.hints[gfid].links = 1
         return made, outcomes.keys()
 
     def _first_xattrs(self, holders: Collection[int], term: int) -> dict[str, bytes]:
@@ -133,7 +141,7 @@ class Names:
             found = await self._at(naming, entry.name)
             if found is None or found.gfid != old.gfid:
                 return None
-            return await transaction.change([parent], "link", args, [naming])
+            return await self._send_link(transaction, [parent.gfid, naming.gfid], *args)
 
         outcomes = None
         if entry is not None:
@@ -145,7 +153,12 @@ class Names:
         outcomes = outcomes or await self._link_by_count(old.gfid, new.parent, args)
         made: Made = self._reply(outcomes, old.gfid)
         self._afr.replicas.ask_again(old.gfid)
+        self._recovery.hints[old.gfid].links = None
         return made
+
+    async def _send_link(self, transaction: Transaction, gfids: list[Gfid], call: Call, old: Loc, new: Loc) -> Outcomes:
+        parent, *others = await self._recovery.settle_together(transaction, gfids + self._maybe_stale(call, [old]))
+        return await transaction.change([parent], "link", (call, old, new), others)
 
     async def _link_by_count(self, gfid: Gfid, directory: Gfid, args: Sequence[Any]) -> Outcomes:
         """Link a file whose names are unknown. It has one if its link counts outlast a heal of all directories."""
@@ -158,7 +171,7 @@ class Names:
                 raise fail(errno.ENOENT, gfid)
             if not all(0 < before.get(replica, 0) <= count for replica, count in counts.items()):
                 return None
-            return await transaction.change([parent], "link", args)
+            return await self._send_link(transaction, [directory], *args)
 
         for _ in range(ATTEMPTS_MAX):
             before = {replica: seen.iatt.nlink for replica, seen in (await self._holds.inspect(gfid)).items()}
@@ -173,9 +186,11 @@ class Names:
     async def remove(self, fop: str, call: Call, loc: Loc, xflags: int) -> Removed:
         async def operation(transaction: Transaction) -> Removed:
             parent = await self._recovery.settle(transaction, loc.parent)
-            victim = await self._at(parent, loc.name) if fop == "rmdir" else None
-            emptied = await self._settle_with_victim(transaction, [loc.parent], victim)
-            outcomes = await self._change(transaction, [parent], emptied, fop, (_strict(call), loc, xflags))
+            victim = await self._at(parent, loc.name) if fop == "rmdir" or _checks_owner(call, parent) else None
+            checked = self._maybe_stale(call, [victim])
+            emptied = await self._settle_with_victim(transaction, [loc.parent, *checked], victim)
+            args, unchanged = (_strict(call), loc, xflags), [transaction[gfid] for gfid in checked]
+            outcomes = await self._change(transaction, [parent], emptied, fop, args, unchanged)
             reply: Removed = self._removal_reply(outcomes, loc.parent)
             return reply
 
@@ -191,10 +206,12 @@ class Names:
         return reply
 
     async def _rename_in_place(self, call: Call, old: Loc, new: Loc) -> Renamed | None:
-        """Rename within a directory, without looking the names up. Return None if that would replace a directory."""
+        """Rename within a directory, without looking the names up. Return None if their objects must be held."""
 
         async def operation(transaction: Transaction) -> Renamed | None:
             parent = await self._recovery.settle(transaction, old.parent)
+            if _checks_owner(call, parent):
+                return None
             args = _with(call, Request.SPARE_DIRECTORY.xdata), old, new
             outcomes = await self._change(transaction, [parent], (), "rename", args)
             is_refused = any(outcome.errno == errno.EBUSY for outcome in outcomes.values())
@@ -218,10 +235,12 @@ class Names:
                 ancestors = await self._recovery.ancestors(transaction, new.parent)
             for gfid in parents if is_move else ():
                 await self._recovery.sync_path(transaction, gfid)
-            emptied = await self._settle_with_victim(transaction, [*parents, *ancestors], victim)
-            unchanged = [transaction[gfid] for gfid in ancestors]
+            is_checked = (moved and moved.is_dir) or any(_checks_owner(call, parent) for parent in changed)
+            others = ancestors + (self._maybe_stale(call, [moved, victim]) if is_checked else [])
+            emptied = await self._settle_with_victim(transaction, parents + others, victim)
+            unchanged = [transaction[gfid] for gfid in others]
             if moved is None or not is_move:
-                outcomes = await self._change(transaction, changed, emptied, "rename", args)
+                outcomes = await self._change(transaction, changed, emptied, "rename", args, unchanged)
             else:
                 intent = Intent(moved.gfid, old.parent, new.parent, old.name, new.name)
                 await transaction.commit(changed, [*emptied, *unchanged])
@@ -275,6 +294,7 @@ class Names:
         if isinstance(victim := xdata.pop(STRICT_KEY, None), bytes):
             self._holds.expire(Gfid(victim))
             self._afr.replicas.ask_again(Gfid(victim))
+            self._recovery.hints[Gfid(victim)].links = None
             self._sweeper.schedule()
         if LINK_COUNT_KEY in xdata:
             xdata[LINK_COUNT_KEY] = max((each.reply.xdata or {}).get(LINK_COUNT_KEY, 0) for each in outcomes.values())
@@ -291,6 +311,11 @@ def _finishing(holds: Sequence[Hold]) -> Iterator[None]:
     except OSError as error:
         outcome_unknown(error)
         raise
+
+
+def _checks_owner(call: Call, directory: Hold) -> bool:
+    """Return whether the directory may be sticky, so that the caller can remove only its own entries."""
+    return not exempt(call) and any(seen.iatt.mode & S_ISVTX for seen in directory.seen.values())
 
 
 def _with(call: Call, xdata: Xdata) -> Call:

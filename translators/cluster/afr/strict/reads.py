@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
 from typing import TypeVar
 
 import attrs
@@ -32,6 +33,7 @@ from volgraph.graph.errors import DAMAGED
 from volgraph.graph.features import HintedLoc, lookup_components, lookup_path
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.runtime.concurrency import run_concurrently
+from volgraph.graph.xdata import SETTLE_KEY
 
 from ..changelog import without_own
 from ..read.fast_path import alike
@@ -41,6 +43,7 @@ from ..replicas import version_of
 from . import rules
 from .holds import Outcomes, Seen, ask_each, copies_in, inspecting, seen_in
 from .recovery import Recovery, is_named
+from .sweep import Sweeper
 from .transaction import Claim, Holds, Transaction
 
 R = TypeVar("R")
@@ -66,9 +69,11 @@ class Listing:
 
 
 class Reader:
-    def __init__(self, afr: ReplicaSet, holds: Holds, recovery: Recovery) -> None:
-        self._afr, self._holds, self._recovery = afr, holds, recovery
+    def __init__(self, afr: ReplicaSet, holds: Holds, recovery: Recovery, sweeper: Sweeper) -> None:
+        self._afr, self._holds, self._recovery, self._sweeper = afr, holds, recovery, sweeper
         self._replicas = len(afr.children)
+        self._links_healed_in: int | None = None
+        """The membership epoch in which differing link counts last caused a heal."""
 
     # --- any read of one object ---------------------------------------------------------------------------------------
 
@@ -125,6 +130,7 @@ class Reader:
         """Return the readable copies among those that were asked for at `since`, and cache them."""
         gfid, named = target.gfid, is_named(seen, self._replicas)
         readable = rules.readable(copies_in(seen), self._replicas, any(each.iatt.is_dir for each in seen.values()))
+        self._learn_links(gfid, seen)
         if not readable or not (named or isinstance(target, Fd)):
             self._afr.replicas.expire(gfid)
             return frozenset()
@@ -134,14 +140,7 @@ class Reader:
             versions = [version_of(replica, seen[replica].iatt) for replica in readable]
             state.cache_all_good(*since, readable, versions[0])
             state.versions = versions
-        state.stale_links = self._stale_links(seen)
         return readable
-
-    def _stale_links(self, seen: Mapping[int, Seen]) -> frozenset[int]:
-        """Return the replicas whose link count is probably outdated. In doubt, the highest count is believed."""
-        counts = [each.iatt.nlink for each in seen.values()]
-        links = max(counts, key=lambda count: (rules.is_majority(counts.count(count), self._replicas), count))
-        return frozenset(replica for replica, each in seen.items() if each.iatt.nlink != links)
 
     async def _read_locked(
         self, target: Loc | Fd, ask: Callable[[int], Awaitable[R]], claim: Claim = None, prefer: int | None = None
@@ -181,6 +180,30 @@ class Reader:
             return await self.read(loc, any_member)
         known = self._afr.replicas.known_readable(loc.gfid)
         return known or await self._inspect(loc) or await self._read_locked(loc, any_member)
+
+    # --- link counts --------------------------------------------------------------------------------------------------
+
+    def _learn_links(self, gfid: Gfid, seen: Mapping[int, Seen]) -> set[int]:
+        counts = {each.iatt.nlink for each in seen.values()}
+        self._recovery.hints[gfid].links = max(counts) if len(counts) == 1 else None
+        return counts
+
+    async def with_links(self, iatt: Iatt) -> Iatt:
+        """Correct the link count of a file, which depends on the replica's directories and not on the file's term.
+
+        If the counts still differ after a heal, the highest is used: shard deletes a file's blocks with its last link.
+        """
+        gfid, epoch = iatt.gfid, self._afr.replicas.generation
+        if iatt.is_dir or iatt.nlink == self._recovery.hints[gfid].links:
+            return iatt
+        counts = self._learn_links(gfid, await self._holds.inspect(gfid))
+        if len(counts) > 1 and self._links_healed_in != epoch:
+            self._links_healed_in = epoch
+            with suppress(OSError):  # the healer reports it, and it may not concern this file
+                await self._recovery.heal_directories()
+                await self._sweeper.sweep()  # a removed directory may still have entries
+            counts = self._learn_links(gfid, await self._holds.inspect(gfid))
+        return iatt.replaced(nlink=max(counts, default=iatt.nlink))
 
     # --- lookups ------------------------------------------------------------------------------------------------------
 
@@ -255,7 +278,7 @@ class Reader:
         """Return the reply of a current copy, from `outcomes` if possible. Return None if the object is removed."""
         afr, loc = self._afr, Loc(gfid)
         seen = seen_in(afr, outcomes, gfid)
-        if readable := self._learn(loc, seen, since) or self._alike_while_changing(seen):
+        if readable := self._learn(loc, seen, since) or self._alike_while_changing(call, seen):
             reply: LookedUp = outcomes[afr.read_child(readable, gfid)].reply
         else:
             try:
@@ -265,11 +288,11 @@ class Reader:
                     raise
                 return None
         xdata = afr.unclean.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
-        return LookedUp(reply.iatt, None, without_own(afr.replicas.keys, xdata))
+        return LookedUp(await self.with_links(reply.iatt), None, without_own(afr.replicas.keys, xdata))
 
-    def _alike_while_changing(self, seen: Mapping[int, Seen]) -> Collection[int]:
+    def _alike_while_changing(self, call: Call, seen: Mapping[int, Seen]) -> Collection[int]:
         """Return all replicas if an ordinary lookup may ignore their dirty flags, and so need not recall a lock."""
-        if self._afr.strict_reads or len(seen) < self._replicas:
+        if self._afr.strict_reads or len(seen) < self._replicas or call.asked(SETTLE_KEY) is not None:
             return ()
         first = seen[0]
         for each in seen.values():

@@ -78,6 +78,8 @@ class Hints:
     term: int = -1
     has_durable_path: bool = False
     """No power loss can undo the creation of this directory or an ancestor. Every move preserves that."""
+    links: int | None = None
+    """The link count on which all copies agreed."""
 
 
 def is_named(seen: Mapping[int, Seen], replicas: int) -> bool:
