@@ -17,6 +17,7 @@ import pytest
 from tests.support.cases import soak_except
 from tests.support.gluster.mounts import (
     MIRROR,
+    STRICT_STACKS,
     UNIFY,
     Mounted,
     afr_volume,
@@ -27,6 +28,7 @@ from tests.support.gluster.mounts import (
     python,
     served,
     shell,
+    stack_mounted,
 )
 from tests.support.waiting import wait_until
 from volgraph.translators.storage import permissions
@@ -34,13 +36,16 @@ from volgraph.translators.storage import permissions
 YEAR_1950 = -631152000
 
 
-STACKS = ("mirror", "local-and-served", "unify-of-mirrors")
+STACKS = ("mirror", "local-and-served", "unify-of-mirrors", *STRICT_STACKS)
 
 
-@pytest.fixture(scope="module", params=STACKS)
+@pytest.fixture(scope="module", params=soak_except(STACKS, ci=set(STACKS) - {"strict servers"}))
 def mount(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
     folder = open_to_all(tmp_path_factory.mktemp("mount"))
     with ExitStack() as stack:
+        if request.param in STRICT_STACKS:
+            yield stack.enter_context(stack_mounted(request.param, folder, "--allow-other"))
+            return
         spec = {"mirror": MIRROR, "unify-of-mirrors": UNIFY}.get(request.param)
         if spec is None:
             spec = bricks("a") + stack.enter_context(served(folder, "b")) + afr_volume("mirror", "ab")

@@ -16,7 +16,7 @@ import pytest
 
 import volgraph
 from tests.support.gluster import mounts
-from tests.support.gluster.mounts import PATIENCE, STACKS, Mounted, failed, mounted, open_to_all, stack_mounted
+from tests.support.gluster.mounts import PATIENCE, STACK_CASES, Mounted, failed, mounted, open_to_all, stack_mounted
 from tests.support.gluster.volfiles import volume
 from tests.support.waiting import until, wait_until
 from volgraph.fuse import interrupts
@@ -26,7 +26,7 @@ USER = 65534
 LIBC = ctypes.CDLL(None, use_errno=True)
 
 
-@pytest.fixture(scope="module", params=STACKS)
+@pytest.fixture(scope="module", params=STACK_CASES)
 def mount(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
     with stack_mounted(request.param, open_to_all(tmp_path_factory.mktemp("backups")), "--allow-other") as running:
         yield running

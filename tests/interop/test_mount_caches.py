@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gluster.mounts import PATIENCE, STACKS, Mounted, failed, open_to_all, stack_mounted
+from tests.support.gluster.mounts import PATIENCE, STACK_CASES, Mounted, failed, open_to_all, stack_mounted
 
 MIB = 1 << 20
 USER, OTHER = 65534, 65533
 
 
-@pytest.fixture(scope="module", params=STACKS)
+@pytest.fixture(scope="module", params=STACK_CASES)
 def mount(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
     base, options = open_to_all(tmp_path_factory.mktemp("caches")), ("--allow-other", "--cache", "600")
     with stack_mounted(request.param, base, *options) as running:

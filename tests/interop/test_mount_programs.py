@@ -133,6 +133,7 @@ PROGRAMS = soak_except(
         ("a disk and a server", editor),
         ("a unify of mirrors", archives),
         ("a unify of mirrors", editor),
+        ("strict disks", git),
     ],
 )
 

@@ -26,6 +26,7 @@ VOLUMES = soak_except(
 )
 NOT_WHILE_ROLLING = {
     "every_fd_fop_works_on_an_unlinked_file": "a replica that has destroyed the file cannot open it again",
+    "rename_replaces_what_stands_at_the_new_name": "no heal copies the replaced, open file",
     "a_listing_resumed_at_any_offset_gives_the_same_remainder": "after a rewind, another replica has other offsets",
 }
 

@@ -21,6 +21,7 @@ from tests.support.models.directory_mutants import (
 from tests.support.models.stacks import STACKS, Bricks, Falling, as_user, play
 from tests.support.storage.bricks import AS_ROOT
 from tests.support.storage.ordinary_user import IN_MEMORY, USER, users_folder
+from tests.support.strict_stacks import strict_volume
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Loc, Removed, ReplyFuture, Translator
 from volgraph.testing.model.runner import Tally
@@ -54,14 +55,15 @@ IN_CI = {
     "afr of two behind clients and servers": ("asyncio", 9),
     "afr of three, one falls": ("trio", 10),
     "unify": ("asyncio", 11),
+    "strict": ("asyncio", 12),
 }
-"""The event loop and the seed of each stack. In soak, a seed of None draws a new one."""
+"""The event loop and the seed of each stack that CI runs. In soak, a seed of None draws a new one."""
 
 
 @pytest.mark.parametrize(
     ("name", "backend", "seed", "steps"),
     [
-        *((name, *IN_CI[name], STEPS) for name in STACKS),
+        *((name, *IN_CI[name], STEPS) for name in IN_CI),
         *(soak(name, backend, None, STEPS_OF_A_SOAK) for name, backend in product(STACKS, ["asyncio", "trio"])),
     ],
 )
@@ -185,6 +187,15 @@ def test_a_brick_of_an_ordinary_user_answers_like_that_users_directory(
     told = as_user(lambda bricks: bricks.posix(), folder, backend, steps, seed)
 
     record_property("model steps", f"posix, ordinary user, {backend}: {told}")
+
+
+@pytest.mark.parametrize("state", [soak("healthy"), "degraded"])
+@pytest.mark.parametrize("backend", ["trio"])
+def test_strict_mirror_of_ordinary_user_matches_directory(backend: str, state: str, folder: Path) -> None:
+    def stack(bricks: Bricks) -> Translator:
+        return strict_volume([bricks.posix() for _ in range(3)], state)
+
+    as_user(stack, folder, backend, STEPS, 1)
 
 
 @pytest.mark.parametrize(("steps", "seed", "pairs"), [(STEPS, 1, 40), soak(STEPS_OF_A_SOAK, None, 300)])

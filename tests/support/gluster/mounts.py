@@ -19,6 +19,7 @@ from pathlib import Path
 import attrs
 import pytest
 
+from tests.support.cases import soak_except
 from tests.support.gluster.volfiles import volume
 from tests.support.waiting import wait_until
 
@@ -39,7 +40,9 @@ def afr_volume(name: str, children: str) -> str:
 MIRROR = bricks("ab") + afr_volume("mirror", "ab")
 UNIFY = bricks("abcdef") + afr_volume("first", "ab") + afr_volume("second", "cd") + afr_volume("names", "ef")
 UNIFY += volume("all", "cluster/unify", {"namespace": "names", "scheduler": "rr"}, "first", "second")
-STACKS = ("disks", "a disk and a server", "a unify of mirrors")
+STRICT_STACKS = ("strict disks", "strict servers")
+STACKS = ("disks", "a disk and a server", "a unify of mirrors", *STRICT_STACKS)
+STACK_CASES = soak_except(STACKS, ci=[stack for stack in STACKS if stack not in STRICT_STACKS])
 
 
 def need_fuse() -> None:
@@ -160,11 +163,16 @@ def mounted(folder: Path, *options: str, spec: str = MIRROR) -> Iterator[Mounted
 
 @contextmanager
 def stack_mounted(stack: str, folder: Path, *options: str) -> Iterator[Mounted]:
-    """One of `STACKS`. In each the directories a and b are the copies of one mirror."""
+    """One of `STACKS`. In each the directories a and b are replicas of one mirror."""
     with ExitStack() as later:
         spec = _often_checked(UNIFY if stack == "a unify of mirrors" else MIRROR)
         if stack == "a disk and a server":
             spec = bricks("a") + later.enter_context(served(folder, "b", _often_checked)) + afr_volume("mirror", "ab")
+        elif stack == "strict disks":
+            spec = _often_checked(bricks("abc")) + volume("mirror", "cluster/afr", {"strict-writes": "on"}, *"abc")
+        elif stack == "strict servers":
+            spec = later.enter_context(served(folder, "abc", _often_checked))
+            spec += volume("mirror", "cluster/afr", {"strict-writes": "on", "strict-reads": "on"}, *"abc")
         yield later.enter_context(mounted(folder, *options, spec=spec))
 
 

@@ -17,6 +17,7 @@ from tests.support.models.directory_mutants import (
 from tests.support.protocol.wired import wired
 from tests.support.storage.bricks import MODES
 from tests.support.storage.ordinary_user import in_a_process_of_its_own
+from tests.support.strict_stacks import strict_volume
 from volgraph import testing
 from volgraph.graph import ChildDown, Translator, fail
 from volgraph.testing.model.runner import Tally
@@ -70,6 +71,10 @@ STACKS: dict[str, Stack] = {
         "m", [bricks.posix(), Falling("fall", [Memory("b")]), bricks.posix()]
     ),
     "unify": lambda bricks: Unify("all", [bricks.posix(), bricks.posix()], namespace=bricks.posix()),
+    "strict": lambda bricks: strict_volume([bricks.posix(), bricks.posix(metadata="sidecar"), Memory("c")]),
+    "strict, served and degraded": lambda bricks: strict_volume(
+        [Memory("a"), Memory("b"), bricks.posix()], "degraded", served=True, strict_reads=True
+    ),
 }
 
 

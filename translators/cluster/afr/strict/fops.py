@@ -1,4 +1,4 @@
-"""The fops of a mirror with `strict-writes`. They replace those of `Afr`, apart from the lock fops."""
+"""The fops of a mirror with `strict-writes`. They replace those of `Afr`."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ T = TypeVar("T", Loc, Fd)
 
 
 class StrictFops:
-    """`default` has the fops of `Afr`, for the virtual objects that are the same in both modes."""
+    """`default` has the fops of `Afr`, for the locks and virtual objects, which are the same in both modes."""
 
     def __init__(self, afr: Assembly, default: FopTable) -> None:
         self._afr, self._default = afr, default
@@ -80,6 +80,7 @@ class StrictFops:
             self._change_data: "truncate ftruncate fallocate discard zerofill",
             self._sync: "fsync fsyncdir",
             self._remove: "unlink rmdir",
+            self._lock: "lk inodelk finodelk entrylk fentrylk",
         }
         grouped = {fop: _positional(fop, method) for method, fops in groups.items() for fop in fops.split()}
         return grouped | {fop: getattr(self, fop) for fop in FOPS if hasattr(self, fop)}
@@ -132,7 +133,12 @@ class StrictFops:
     async def _list(self, fop: str, call: Call, fd: Fd, size: int, offset: int) -> Entries:
         if fd.gfid in INDEX_AT:
             return self._afr.indices.page(fd, size, offset)
-        return await self._reader.list(call, await self._object(call, fd), size, offset, fop == "readdirp")
+        try:
+            return await self._reader.list(call, await self._object(call, fd), size, offset, fop == "readdirp")
+        except OSError as error:
+            if error.errno != errno.ESTALE or call.internal or self._afr not in fd.slots:
+                raise
+            return Entries([], end=True)  # it was removed while it was open
 
     async def _getxattr(self, fop: str, call: Call, target: T, name: str | None) -> Any:
         if fop == "getxattr" and (name == MISSED_KEY or (name in INDICES and call.internal)):
@@ -268,6 +274,17 @@ class StrictFops:
     ) -> Awaitable[Xattrs]:
         refuse_own(self._afr.replicas.keys, values, errno.EINVAL)
         return self._change(fop, call, target, kind, values)
+
+    async def _lock(self, fop: str, call: Call, *args: Any) -> Any:
+        """A brick locks only what it has, so an object that too few online replicas have is recovered first."""
+        try:
+            return await self._default[fop](call, *args)
+        except OSError as error:
+            if error.errno not in ABSENT:
+                raise
+        target = await self._object(call, args[0] if fop == "lk" else args[1])
+        await self._recovery.run({target.gfid: None}, partial(self._hold_for, target=target))
+        return await self._default[fop](call, *args)
 
     # --- directory entries --------------------------------------------------------------------------------------------
 
