@@ -161,8 +161,8 @@ async def test_removed_open_directory_is_empty():
 
 @pytest.mark.parametrize("outages", list(product(range(3), [0, 1, None])), ids=str)
 async def test_file_that_migrates_back_is_not_confused_with_its_old_copy(outages):
-    """It overflows in both directions, and keeps its gfid. Replica 0 still has the old copy, in a high term."""
-    left, right, names = new_mirror("l", size_limit=4 << 20), new_mirror("r", size_limit=6 << 20), new_mirror("n")
+    """It overflows and is drained back, with the same gfid. Replica 0 still has the old copy, in a high term."""
+    left, right, names = new_mirror("l", size_limit=4 << 20), new_mirror("r"), new_mirror("n")
     pool = Unify("pool", [left, right], namespace=names, scheduler="nufa", local=("l",))
 
     async def roll(replica):
@@ -177,12 +177,11 @@ async def test_file_that_migrates_back_is_not_confused_with_its_old_copy(outages
         await vol.write_bytes("f", b"x" * (5 << 20))
         assert "/f" in files_on(right)
         await vol.write_bytes("f", b"new")
-        await vol.write_bytes("filler", b"x" * (5 << 20))
         await roll(outages[0])
-        async with vol.open("f", "ab") as file:
-            await file.write(tail := b"y" * (2 << 20))
+        await vol.admin.drain("r")
+        await vol.admin.undo_drain("r")
         await roll(outages[1])
-        assert await vol.read_bytes("f") == b"new" + tail
+        assert await vol.read_bytes("f") == b"new"
         await roll(None)
         await assert_heals(vol, verify=True)
     assert "/f" in files_on(left) - files_on(right)
@@ -217,5 +216,5 @@ async def test_outer_mirror_restores_what_power_loss_took_from_strict_child(cras
             brick.restart()
         await anyio.sleep(5)
         assert await vol.read_bytes("d/f") == DATA
-        await assert_heals(vol)
+        await assert_heals(vol, verify=True)
         assert [brick.image() for brick in bricks] == [other.image()] * 3

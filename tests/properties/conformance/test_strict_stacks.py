@@ -1,6 +1,7 @@
 """Mirrors with `strict-writes` keep the contracts, and other translators work above them during rolling outages."""
 
 import tempfile
+from functools import partial
 from itertools import product
 from random import Random
 
@@ -9,7 +10,8 @@ import pytest
 
 from tests.support.cases import soak, soak_except
 from tests.support.stack_matrix import KINDS, Model, assert_heals
-from tests.support.strict_stacks import StrictStack, strict_volume
+from tests.support.strict_stacks import StrictStack, all_online, strict_volume
+from tests.support.waiting import until
 from volgraph.testing import check_conformance
 from volgraph.testing.conformance import contracts
 from volgraph.translators import Memory, Posix
@@ -48,24 +50,69 @@ def test_contracts_hold(bricks, state, strict_reads, backend, tmp_path):
 DEEPER = ["afr/server", "trash/shard", "shard/cipher", "shard/distribute", "afr/unify", "unify/server", "shard/server"]
 
 
+async def roll_outages(model):
+    """No heal copies a file without a name, so it needs a majority of the replicas that have it open."""
+    plain = model.machine.plain
+    if all(plain.fstat(slot).links != 0 for slot in plain.files):
+        await model.stack.roll()
+
+
 @pytest.mark.anyio
 @pytest.mark.parametrize(("on_disk", "seed"), [(False, 0), soak(True, 1), *(soak(False, seed) for seed in range(2, 8))])
-@pytest.mark.parametrize("order", soak_except([*KINDS, *DEEPER], ci=KINDS))
+@pytest.mark.parametrize("order", soak_except([*KINDS, *DEEPER], ci=["shard", "cipher", "trash", "write-behind"]))
 async def test_stack_matches_directory_during_rolling_outages(order, on_disk, seed, tmp_path):
     stack = StrictStack(order, tmp_path, on_disk, strict_reads=seed % 3 == 2)
     model = Model(stack, Random(f"{order} {seed}"))
-
-    async def roll():
-        """No heal copies a file without a name, so it needs a majority of the replicas that have it open."""
-        plain = model.machine.plain
-        if all(plain.fstat(slot).links != 0 for slot in plain.files):
-            await stack.roll()
-
+    roll = partial(roll_outages, model)
     with anyio.fail_after(300):
         async with model.opened():
             await model.change(roll)
         async with model.opened() as vol:
             await model.change(roll)
             await model.machine.compare_all()
+            await stack.restore()
+            await assert_heals(vol)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("seed", [0, *map(soak, range(1, 8))])
+@pytest.mark.parametrize("order", ["afr", soak("afr/server")])
+async def test_outer_mirror_heals_strict_children_during_rolling_outages(order, seed, tmp_path):
+    """Each outage of a whole child also shows that the previous heal was complete."""
+    stack = StrictStack(order, tmp_path)
+    model = Model(stack, Random(seed))
+    with anyio.fail_after(300):
+        async with model.opened() as vol:
+            outer = vol.graph.top
+            for child in (0, 1, 0):
+                for switch in stack.mirrors[stack.disks[child]].children:
+                    switch.turn(False)
+                await until(lambda: len(outer.replicas.up) == 1)
+                await model.machine.compare_all()
+                await model.change(partial(roll_outages, model))
+                await stack.restore()
+                await stack.roll()
+                await all_online(outer)
+                report = await outer.heal()
+                assert report.clean, report.pending
+            await stack.restore()
+            await assert_heals(vol, verify=True)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("seed", [0, *map(soak, range(1, 8))])
+async def test_pool_drains_there_and_back_during_rolling_outages(seed, tmp_path):
+    stack = StrictStack("unify", tmp_path)
+    model = Model(stack, Random(seed))
+    with anyio.fail_after(300):
+        async with model.opened() as vol:
+            for child in ("disk0", "disk1"):
+                await model.change(partial(roll_outages, model))
+                report = await vol.admin.drain(child)
+                assert report.files
+                assert report.left == []
+                await vol.admin.undo_drain(child)
+                await stack.roll()
+                await model.machine.compare_all()
             await stack.restore()
             await assert_heals(vol)
