@@ -23,7 +23,6 @@ VOLUMES = soak_except(
     ci=[
         ("memory", "healthy", False, "asyncio"),
         ("memory", "rolling", True, "trio"),
-        ("xattr", "degraded", False, "asyncio"),
     ],
 )
 NOT_WHILE_ROLLING = {

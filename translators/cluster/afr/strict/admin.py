@@ -22,7 +22,6 @@ from ..heal.pending import BLOCK_BYTES, LOOKED_AT_MAX
 from ..heal.throttle import ScrubThrottle
 from . import rules
 from .healer import HealRun, StrictHealer
-from .holds import DIRTY_KEY
 from .survey import Need, names
 
 
@@ -53,10 +52,6 @@ class StrictAdmin(AfrAdmin):
             outcomes = await fan_out(replicas.children_up(), Translator.lookup, replicas.own_call(), entry)
             found |= {each.value.iatt.gfid for each in outcomes if each.value is not None} or {entry.parent}
         return found
-
-    def partial_file_key(self) -> str:
-        """A partial copy stays dirty until it is complete."""
-        return DIRTY_KEY
 
     async def backlog(self) -> Backlog:
         """Count the pending heals. Large totals are estimated from a sample."""

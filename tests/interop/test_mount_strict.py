@@ -1,0 +1,78 @@
+"""Two mounts of three servers with `strict-writes`, which reach different majorities and do not wait for heals."""
+
+import errno
+import fcntl
+import os
+import sqlite3
+from contextlib import ExitStack, closing
+
+import pytest
+
+from tests.support.cases import soak
+from tests.support.gluster.mounts import failed, mounted
+from tests.support.partitions.cluster import cluster as cluster
+from tests.support.partitions.cluster import mirror_spec
+from tests.support.waiting import wait_until
+
+
+class Client:
+    """A mount with its own link to each server."""
+
+    def __init__(self, cluster, name, options):
+        self._links, self._lost = {each: cluster.relay(each) for each in cluster.ports}, None
+        (cluster.root / name).mkdir()
+        spec = mirror_spec({each: link.port for each, link in self._links.items()}, *options)
+        self._mount = cluster.enter_context(mounted(cluster.root / name, spec=spec))
+        self.path = self._mount.path
+
+    def restore(self):
+        if self._lost:
+            self._change(self._links[self._lost].restore, f"replica {self._lost} is back online")
+        self._lost = None
+
+    def lose(self, name):
+        self.restore()
+        self._change(self._links[name].cut, f"replica {name} went offline")
+        self._lost = name
+
+    def _change(self, action, message):
+        before = self._mount.log.count(message)
+        action()
+        wait_until(lambda: self._mount.log.count(message) > before, message)
+
+
+@pytest.fixture(params=["off", soak("on")])
+def clients(request, cluster):
+    options = "strict-writes on", f"strict-reads {request.param}", "self-heal-daemon off"
+    return [Client(cluster, name, options) for name in ("one", "two")]
+
+
+def test_sqlite_loses_no_transaction(clients):
+    with ExitStack() as stack:
+        clients[0].lose("c")
+        databases = [stack.enter_context(closing(sqlite3.connect(each.path / "db", timeout=60))) for each in clients]
+        databases[0].execute("create table t(n integer, padding blob)")
+        for turn, lost in enumerate("abcbacab"):
+            clients[turn % 2].lose(lost)
+            for database in databases:
+                with database:
+                    database.execute("insert into t select count(*), randomblob(3000) from t")
+        for database in databases:
+            assert [n for (n,) in database.execute("select n from t")] == list(range(16))
+            assert database.execute("pragma integrity_check").fetchone() == ("ok",)
+
+
+def test_lock_excludes_other_mount_through_rolling_outages(clients):
+    one, two = clients
+    with open(one.path / "f", "w+b", buffering=0) as held, open(two.path / "f", "r+b", buffering=0) as other:
+        fcntl.lockf(held, fcntl.LOCK_EX)
+        for ours, theirs in ("ab", "bc", "ca"):
+            one.lose(ours)
+            two.lose(theirs)
+            held.write(ours.encode())
+            assert failed(fcntl.lockf, other, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
+            one.restore()
+            os.fsync(held)  # this takes the lock again on the replica that has returned
+        fcntl.lockf(held, fcntl.LOCK_UN)
+        fcntl.lockf(other, fcntl.LOCK_EX)
+        assert other.read() == b"abc"
