@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.partitions.availability import measure
 from tests.support.partitions.checks import check, check_bricks
 from tests.support.partitions.history import OK, History, Op, Recorder
 from tests.support.partitions.workloads import INITIAL_FILES, counter_value
@@ -116,6 +117,25 @@ def test_overlapping_outages_allow_eio_but_not_enoent():
 )
 def test_bricks_must_be_equal_and_free_of_conflict_copies(a, b, expected):
     assert [each.code for each in check_bricks({"a": a, "b": b})] == expected
+
+
+def test_client_is_failing_from_an_error_until_that_workload_progresses():
+    ops = [
+        Op("x", "read", None, 10, 11, "EIO"),
+        Op("x", "open", "/log", 12, 13, "EIO"),
+        Op("x", "append", None, 14, 15, OK),
+        Op("x", "write", None, 19, 20, OK),
+        Op("y", "acquire", None, 30, 36, "EEXIST"),
+    ]
+    periods = {"x": [(0, 10.5), (10.5, 50)], "y": [(0, 50)]}
+
+    assert measure(ops, periods) == (0.1, 0.05, {("read", "EIO"): 1, ("open", "EIO"): 1})
+
+
+def test_call_that_overlaps_with_the_loss_of_a_majority_may_fail():
+    ops = [Op("x", "write", None, 9.5, 10.5, "ENOTCONN"), Op("x", "write", None, 19.5, 20.5, "ENOTCONN")]
+
+    assert measure(ops, {"x": [(0, 10), (20, 30)]}) == (0, 0, {})
 
 
 def test_call_is_in_the_history_before_it_returns(tmp_path):

@@ -1,25 +1,27 @@
 """Three client processes share three served replicas while links, clients and servers fail.
 
-For a longer run: `python -m tests.properties.partitions --seconds 1200 --seed 1 [--strict-reads]`.
+For a longer run: `python -m tests.properties.partitions --seconds 1200 --seed 1 [--strict-reads] [--strict-writes]`.
 """
 
 import random
 
 import pytest
 
+from tests.support.partitions.faults import FAULTS
 from tests.support.partitions.history import OK
 from tests.support.partitions.runner import Plan, Violation, run_plan
 from tests.support.partitions.workloads import WORKLOADS
 
 
 def run_and_check_coverage(plan, directory):
-    counts = run_plan(plan, directory)
+    _, counts, availability = run_plan(plan, directory)
 
     assert all(counts[fault, OK] for fault in plan.faults), counts
     for kind in (*WORKLOADS.values(), "read", "tail", "release", "claim", "delete"):
         assert counts[kind, OK] >= len(plan.faults), counts
     assert counts["append", "ENOTCONN"], "no append was interrupted"
     assert counts["acquire", "EEXIST"] + counts["claim", "ENOENT"], "the clients never competed"
+    return availability
 
 
 def test_history_meets_the_guarantees(tmp_path):
@@ -31,6 +33,24 @@ def test_history_with_strict_reads_meets_the_guarantees(tmp_path):
     run_and_check_coverage(Plan(2, faults=faults, strict_reads=True), tmp_path)
 
 
+@pytest.mark.parametrize("strict_reads", [False, True])
+def test_overlapping_outages_with_strict_writes_meet_the_guarantees(strict_reads, tmp_path):
+    faults = "rolling-restart", "split-views", "interrupt-append", "kill-client"
+    plan = Plan(3, faults=faults, strict_reads=strict_reads, strict_writes=True, wait_for_heal=False)
+    run_and_check_coverage(plan, tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("strict_reads", [False, True])
+def test_long_history_with_strict_writes_serves_every_majority(strict_reads, tmp_path):
+    rules = {"strict_reads": strict_reads, "strict_writes": True, "wait_for_heal": False}
+    plan = Plan(random.randrange(10**6), min_faults=300, faults=tuple(FAULTS), **rules)
+
+    availability = run_and_check_coverage(plan, tmp_path)
+
+    assert availability.failing < 0.01, availability
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("strict_reads", [False, True])
 def test_long_history_meets_the_guarantees(strict_reads, tmp_path):
@@ -40,7 +60,7 @@ def test_long_history_meets_the_guarantees(strict_reads, tmp_path):
 @pytest.mark.soak
 def test_long_history_without_fcntl_locks_meets_the_guarantees(tmp_path):
     """No lock refreshes the clients' cached state, so they read from stale replicas."""
-    counts = run_plan(Plan(random.randrange(10**6), seconds=300, workloads=("register", "log")), tmp_path)
+    counts = run_plan(Plan(random.randrange(10**6), seconds=300, workloads=("register", "log")), tmp_path).counts
 
     assert counts["tail", OK]
 

@@ -1,7 +1,7 @@
 """The faults. Each is a context manager that yields the clients that still reach a majority.
 
-A fault gets the `Run`, one client as its victim, and the names of the replicas in a random order. The run restores the
-victim's links afterwards.
+A fault gets the `Run`, one client as its victim, and the names of the replicas in a random order. The run restores all
+links afterwards.
 """
 
 import signal
@@ -101,3 +101,25 @@ def restart_server(run, victim, replicas):
     run.rng.choice([server.kill, server.stop])()
     yield run.clients
     server.start()
+
+
+SINGLE_OUTAGES = tuple(FAULTS)  # those below begin a second outage before a heal, which needs `strict-writes`
+
+
+@fault
+def rolling_restart(run, victim, replicas):
+    """Each server stops as soon as the clients have reconnected to the previous one."""
+    for name in replicas:
+        with FAULTS["restart-server"](run, victim, name):
+            run.wait_for_progress(run.clients)
+        run.command("run")
+    yield run.clients
+
+
+@fault
+def split_views(run, victim, replicas):
+    """Each client loses another replica, so every change leaves a stale copy in the majority of the other clients."""
+    for client, name in zip(run.clients, replicas, strict=True):
+        client.links[name].cut()
+    run.wait_for_progress(run.clients)
+    yield run.clients

@@ -11,19 +11,21 @@ import random
 import subprocess
 import sys
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import ExitStack
 from pathlib import Path
+from typing import NamedTuple
 
 import attrs
 
 import volgraph
+from tests.support.partitions.availability import Availability, measure
 from tests.support.partitions.checks import Anomaly, check, check_bricks
 from tests.support.partitions.cluster import REPLICAS, active_replicas, mirror_spec, volume_block
-from tests.support.partitions.faults import FAULTS
+from tests.support.partitions.faults import FAULTS, SINGLE_OUTAGES
 from tests.support.partitions.history import History, Recorder
 from tests.support.partitions.relay import LOOPBACK, Relay
-from tests.support.partitions.workloads import DIRECTORIES, INITIAL_FILES, WORKLOADS
+from tests.support.partitions.workloads import DIRECTORIES, INITIAL_FILES, WORKLOADS, is_served
 from tests.support.scenarios.serving import Served
 from tests.support.waiting import HANG_SECONDS
 
@@ -34,16 +36,24 @@ POLL_SECONDS = 0.03
 
 @attrs.frozen
 class Plan:
-    """A run injects each of `faults` once, in a random order, and repeats that until `seconds` have passed."""
+    """A run injects each of `faults` once, in a random order, and repeats that for `seconds` and `min_faults`."""
 
     seed: int
     seconds: float = 0
-    faults: tuple[str, ...] = tuple(FAULTS)
+    min_faults: int = 1
+    faults: tuple[str, ...] = SINGLE_OUTAGES
     workloads: tuple[str, ...] = tuple(WORKLOADS)  # the counter's lock also refreshes the state of other files
     strict_reads: bool = False
+    strict_writes: bool = False
     options: tuple[str, ...] = ()  # further afr options
-    wait_for_heal: bool = True  # between faults; the default write rules guarantee little without it
+    wait_for_heal: bool = True  # after each fault, as the default write rules need; otherwise after each repetition
     planted_bug: str | None = None  # `module:function` of a context manager that patches each client process
+
+
+class Summary(NamedTuple):
+    faults: int
+    counts: Counter  # calls and faults, by (kind, outcome)
+    availability: Availability
 
 
 class Violation(AssertionError):
@@ -84,6 +94,9 @@ class Run(ExitStack):
         super().__init__()
         self.plan, self.directory, self.rng = plan, directory, random.Random(plan.seed)
         self.servers, self.clients = {}, []
+        self.faults = 0
+        self.periods = defaultdict(list)  # for each client, the times of the faults that left it a majority
+        self._period_start = None
         (directory / "history").mkdir()
         self.history = History(directory / "history")
         self.record = Recorder(directory / "history" / "runner.jsonl", "runner")
@@ -92,7 +105,8 @@ class Run(ExitStack):
         for name in REPLICAS:
             self._start_server(name)
         ports = {name: server.port for name, server in self.servers.items()}
-        spec = mirror_spec(ports, "self-heal-daemon off", *self.plan.options)
+        writes = "strict-writes on" if self.plan.strict_writes else "strict-writes off"
+        spec = mirror_spec(ports, writes, "self-heal-daemon off", *self.plan.options)
         self.operator = self.enter_context(volgraph.open_sync(spec, wait=HANG_SECONDS))
         for path in DIRECTORIES:
             self.operator.mkdir(path)
@@ -101,7 +115,7 @@ class Run(ExitStack):
         reads = "strict-reads on" if self.plan.strict_reads else "strict-reads off"
         for label, preferred in zip("xyz", REPLICAS, strict=True):  # whichever replica is stale, a client prefers it
             links = {name: self.enter_context(Relay(port)) for name, port in ports.items()}
-            options = reads, f"read-subvolume {preferred}", *self.plan.options
+            options = reads, writes, f"read-subvolume {preferred}", *self.plan.options
             self.clients.append(ClientProcess(self.plan, self.directory, label, links, options))
             self.callback(self.clients[-1].kill)
         self.command("run")
@@ -135,7 +149,7 @@ class Run(ExitStack):
 
         def all_completed():
             for op in self.history.read():
-                if op.called > since and (op.ok or (op.kind, op.outcome) == ("acquire", "EEXIST")):
+                if op.called > since and is_served(op):
                     missing.discard((op.client, op.kind))
             return not missing
 
@@ -153,15 +167,22 @@ class Run(ExitStack):
     def inject(self, fault):
         victim, replicas = self.rng.choice(self.clients), "".join(self.rng.sample(REPLICAS, len(REPLICAS)))
         self.command("run")
+        start = self._period_start or time.monotonic()
         with self.record(fault, f"{victim.name} {replicas}"), FAULTS[fault](self, victim, replicas) as with_majority:
             self.wait_for_progress(with_majority)
-        for link in victim.links.values():
-            link.restore()
+        for client in self.clients:
+            for link in client.links.values():
+                link.restore()
         self.command("run")
+        self.faults += 1
+        self._period_start = end = time.monotonic()
+        for client in with_majority:
+            self.periods[client.name].append((start, end))
 
     def heal_and_check(self):
         self.wait_for_progress(self.clients)  # the clients' own heals compete with the workloads meanwhile
         self.command("pause")
+        self._period_start = None
         self.wait(lambda: active_replicas(self.operator) == set(REPLICAS), "the operator to reconnect")
         with self.record("heal"):
             self.wait(self._heal, "a clean heal", "not-healed")
@@ -192,22 +213,21 @@ def read_brick(root):
 
 
 def run_plan(plan, directory):
-    """Return the number of calls and faults by (kind, outcome). Raise `Violation` at the first failed check."""
+    """Return a `Summary`, or raise `Violation` at the first failed check."""
     try:
         with Run(plan, directory) as run:
             run.start()
             deadline = time.monotonic() + plan.seconds
-            while True:
+            while run.faults < plan.min_faults or time.monotonic() < deadline:
                 for fault in run.rng.sample(plan.faults, len(plan.faults)):
                     run.inject(fault)
                     if plan.wait_for_heal:
                         run.heal_and_check()
-                if time.monotonic() >= deadline:
-                    break
-            if not plan.wait_for_heal:
-                run.heal_and_check()
+                if not plan.wait_for_heal:
+                    run.heal_and_check()
     except Exception as error:
         error.add_note(f"{plan}\nthe history, logs and bricks are in {directory}")
         raise
     run.history.read()
-    return Counter((op.kind, op.outcome) for op in run.history.ops)
+    ops = run.history.ops
+    return Summary(run.faults, Counter((op.kind, op.outcome) for op in ops), measure(ops, run.periods))

@@ -31,6 +31,29 @@ def message_of(name):
 WORKLOADS = {"register": "write", "counter": "increment", "log": "append", "mutex": "acquire", "maildir": "deliver"}
 DIRECTORIES = "/mutex", "/tmp", "/new", "/cur"
 INITIAL_FILES = {"/register": register_value("initial"), "/counter": counter_value(0), "/log": ""}
+CALLS = {
+    "register": ("read", "write"),
+    "counter": ("locked-read", "increment"),
+    "log": ("tail", "append"),
+    "mutex": ("acquire", "release"),
+    "maildir": ("list", "deliver", "claim", "fetch", "delete"),
+}
+
+
+def workload_of(op):
+    """Return the workload that made a call, or None for a command or a fault."""
+    if op.kind == "open":
+        return op.value.removeprefix("/")
+    return next((name for name, kinds in CALLS.items() if op.kind in kinds), None)
+
+
+def is_served(op):
+    """Return whether a call succeeded, or lost the race for a mutex or a message."""
+    return op.ok or (op.kind, op.outcome) in (("acquire", "EEXIST"), ("claim", "ENOENT"))
+
+
+def shows_progress(op):
+    return op.kind in WORKLOADS.values() and is_served(op)
 
 
 class Workloads:
