@@ -176,6 +176,9 @@ class Model:
                 yield f"born on {names_of(range(count))} of {names_of(range(sent))}", state
 
     def steps(self, state, any_order=False):
+        if self.reader and not self.interleave and self.is_read_futile(state):
+            yield f"{READER} gives up", state._replace(probes=(Probe(),) * self.replicas, known_at_read="")
+            return
         busy = [who for who, writer in enumerate(state.writers) if writer.phase in ("locking", "sending")]
         exclusive = busy and not self.interleave
         for who in busy if exclusive else range(self.writers):
@@ -226,19 +229,21 @@ class Model:
         """Use the current copies if they are a majority. Otherwise recover, or give up."""
         writer = state.writers[who]
         copies = writer.members()
-        current = rules.current(copies)
-        if not rules.has_quorum(copies, self.replicas) or not rules.sources(copies):
+        current, sources = rules.current(copies), rules.sources(copies)
+        if not rules.has_quorum(copies, self.replicas) or not sources:
             yield "gives up", self.release(state, who, writer, "withdraw")
         elif not rules.is_majority(len(current), self.replicas):
             yield from self.recover(state, who)
+            if (stale := copies.keys() - sources) and rules.is_majority(len(sources), self.replicas):
+                yield from self.recover(state, who, left_out=stale)
         elif held := [at for at in current if writer.links[at].locked]:
             writer = writer.with_links(copies.keys() - current, left_out=True)
             writer = writer._replace(value=state.disks[held[0]].data)
             yield f"uses {names_of(current)}", self.open(state, who, writer)
 
-    def recover(self, state, who):
-        """Bring all locked copies into a new term, from any source that the rules allow."""
-        writer = state.writers[who].with_links(range(self.replicas), left_out=False)
+    def recover(self, state, who, left_out=()):
+        """Bring the locked copies into a new term, from any source that the rules allow."""
+        writer = state.writers[who].with_links(range(self.replicas), left_out=False).with_links(left_out, left_out=True)
         copies = writer.members()
         for source in rules.sources(copies):
             if writer.links[source].locked:  # otherwise it cannot be read
@@ -371,7 +376,7 @@ class Model:
         """Return the states after a reply: the writer waits for others, starts the next round, or finishes."""
         while not any(link.live and link.due[0] for link in writer.links):
             if not rules.has_quorum(writer.members(), self.replicas):
-                return [self.release(state, who, writer, "withdraw")]
+                return [self.release(state, who, writer, "post-op" if writer.rounds == ("confirm",) else "withdraw")]
             request, links = writer.rounds[0], tuple(link._replace(due=link.due[1:]) for link in writer.links)
             writer = writer._replace(links=links, rounds=writer.rounds[1:])
             if not writer.rounds:
@@ -424,6 +429,14 @@ class Model:
             for group in self.groups(self.majority):
                 for label, after in self.end_read(state, source, {at: state.disks[at].copy for at in group}):
                     yield f"asks {names_of(group)} and {label}", after
+
+    def is_read_futile(self, state):
+        """Return whether the copy has passed the cached term, and the rules would refuse it even if all agreed."""
+        for at, (probe, disk) in enumerate(zip(state.probes, state.disks, strict=True)):
+            if probe.cached_term and probe.cached_term[0] < disk.copy.record.term and not (self.power or self.replace):
+                best = dict.fromkeys(range(self.replicas), Copy(disk.copy.record._replace(partial=False)))
+                return not rules.confirms_read(at, *probe.cached_term, best, self.replicas, is_dir=False)
+        return False
 
     def end_read(self, state, source, replies):
         if source is None:
