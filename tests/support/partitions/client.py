@@ -25,25 +25,35 @@ from tests.support.partitions.history import Recorder
 from tests.support.partitions.workloads import INITIAL_FILES, Workloads
 from tests.support.waiting import HANG_SECONDS, until
 
-THINK_SECONDS = 0.6  # the longest pause between two steps of a workload
+THINK_SECONDS = 0.6  # the longest pause between two steps of a workload, unless it backs off
+BACK_OFF_SECONDS = 4
 USUAL_ERRNOS = errno.ENOTCONN, errno.EBADFD, errno.EEXIST, errno.ENOENT
 
 
 class Client:
     def __init__(self, workloads):
-        self.workloads, self.running, self.busy = workloads, False, 0
+        self.workloads, self.running = workloads, False
+        self.busy = {}  # when each running step began
+
+    async def back_off(self):
+        """Let slow steps finish. On an overloaded machine, the short workloads would starve the maildir."""
+        slow = {(step, began) for step, began in self.busy.items() if time.monotonic() - began > THINK_SECONDS}
+        with anyio.move_on_after(BACK_OFF_SECONDS):
+            while slow & self.busy.items():  # noqa: ASYNC110
+                await anyio.sleep(self.workloads.rng.uniform(0, THINK_SECONDS))
 
     async def repeat(self, step):
         while True:
             await anyio.sleep(self.workloads.rng.uniform(0, THINK_SECONDS))
+            await self.back_off()
             if self.running:
-                self.busy += 1
+                self.busy[step] = time.monotonic()
                 try:
                     await step()
                 except OSError as error:  # the checks judge errors from the history
                     if error.errno not in USUAL_ERRNOS:
                         logging.exception("%s failed", step.__name__)
-                self.busy -= 1
+                del self.busy[step]
 
     async def run(self):
         await until(lambda: active_replicas(self.workloads.vol) == set(REPLICAS), "all replicas")

@@ -109,11 +109,12 @@ SINGLE_OUTAGES = tuple(FAULTS)  # those below begin a second outage before a hea
 @fault
 def rolling_restart(run, victim, replicas):
     """Each server stops as soon as the clients have reconnected to the previous one."""
-    for name in replicas:
+    for name in replicas[:-1]:
         with FAULTS["restart-server"](run, victim, name):
             run.wait_for_progress(run.clients)
         run.command("run")
-    yield run.clients
+    with FAULTS["restart-server"](run, victim, replicas[-1]):
+        yield run.clients
 
 
 @fault
@@ -121,5 +122,4 @@ def split_views(run, victim, replicas):
     """Each client loses another replica, so every change leaves a stale copy in the majority of the other clients."""
     for client, name in zip(run.clients, replicas, strict=True):
         client.links[name].cut()
-    run.wait_for_progress(run.clients)
     yield run.clients
