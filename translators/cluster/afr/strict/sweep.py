@@ -29,6 +29,8 @@ Parked: TypeAlias = dict[Gfid, dict[int, Entry]]
 
 DELAY_SECONDS = 1.0
 """How long removals are collected, so that they share one sync."""
+DEGRADED_DELAY_SECONDS = 10.0
+"""The same while a replica is offline. A sweep then takes the locks of all directories that are in use."""
 
 
 class Sweeper:
@@ -47,7 +49,8 @@ class Sweeper:
     async def _sweep_later(self) -> None:
         try:
             while self._is_due:
-                await self._afr.seams.clock.sleep(DELAY_SECONDS)
+                is_degraded = len(self._afr.replicas.up) < len(self._afr.children)
+                await self._afr.seams.clock.sleep(DEGRADED_DELAY_SECONDS if is_degraded else DELAY_SECONDS)
                 await self.catch_up()
         finally:
             self._has_timer = False
