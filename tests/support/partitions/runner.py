@@ -150,7 +150,8 @@ class Run(ExitStack):
         def all_completed():
             for op in self.history.read():
                 if op.called > since and is_served(op):
-                    missing.discard((op.client, op.kind))
+                    kind = "deliver" if op.kind == "claim" and op.ok else op.kind  # either one moves a message
+                    missing.discard((op.client, kind))
             return not missing
 
         self.wait(all_completed, missing)
