@@ -61,7 +61,7 @@ class Writer(NamedTuple):
     """A client that takes locks, in order to change, heal or read."""
 
     links: tuple[Link, ...]
-    phase: str = "idle"  # then "locking", and "sending" or "open"
+    phase: str = "idle"  # then "locking" ("inspecting" for a read), and "sending" or "open"
     rounds: tuple[str, ...] = ()  # the requests that remain
     stamp: tuple[Record, ...] = ()  # the record of the term that is beginning, if any
     value: str = ""
@@ -179,7 +179,7 @@ class Model:
         if self.reader and not self.interleave and self.is_read_futile(state):
             yield f"{READER} gives up", state._replace(probes=(Probe(),) * self.replicas, known_at_read="")
             return
-        busy = [who for who, writer in enumerate(state.writers) if writer.phase in ("locking", "sending")]
+        busy = [who for who, writer in enumerate(state.writers) if writer.phase not in ("idle", "open")]
         exclusive = busy and not self.interleave
         for who in busy if exclusive else range(self.writers):
             for label, after in self.writer_steps(state, who, any_order or self.interleave):
@@ -203,9 +203,13 @@ class Model:
         else:
             if writer.phase == "locking":
                 yield from self.settle(state, who)
+            elif writer.phase == "inspecting":
+                yield from self.read_without_pre_op(state, who)
             for at, link in enumerate(writer.links):
-                if not link.live:
+                if not link.live and writer.phase != "inspecting":
                     yield f"locks {REPLICAS[at]}", self.lock(state, who, at)
+                if not link.live and writer.phase != "locking" and self.writers > 1:  # alone, it is like a lookup
+                    yield f"locks {REPLICAS[at]} to read", self.lock(state, who, at, read_only=True)
         if writer.phase != "idle":
             yield "dies", state.with_writer(who, self.idle)
 
@@ -213,17 +217,19 @@ class Model:
         for who, writer in enumerate(state.writers):
             if writer.links[at].locked:
                 writer = writer.with_links([at], locked=False)
-                can_act = writer.phase == "locking" or any(link.locked for link in writer.links)
+                can_act = writer.phase in ("locking", "inspecting") or any(link.locked for link in writer.links)
                 return state.with_writer(who, writer if can_act else self.idle)
         return state
 
-    def lock(self, state, who, at):
-        """Lock, pre-op and lookup, in one message."""
+    def lock(self, state, who, at, read_only=False):
+        """Lock, pre-op and lookup, in one message. A hold that only reads has no pre-op."""
         state, disk = self.break_lock(state, at), state.disks[at]
-        if self.without != "pre-op":
+        if not read_only and self.without != "pre-op":
             state = state.with_disk(at, disk._replace(copy=disk.copy._replace(dirty=True)))
         link = Link(live=True, locked=True, seen=disk.copy)
-        return state.with_writer(who, Writer(put(state.writers[who].links, at, link), "locking"))
+        return state.with_writer(
+            who, Writer(put(state.writers[who].links, at, link), "inspecting" if read_only else "locking")
+        )
 
     def settle(self, state, who):
         """Use the current copies if they are a majority. Otherwise recover, or give up."""
@@ -240,6 +246,16 @@ class Model:
             writer = writer.with_links(copies.keys() - current, left_out=True)
             writer = writer._replace(value=state.disks[held[0]].data)
             yield f"uses {names_of(current)}", self.open(state, who, writer)
+
+    def read_without_pre_op(self, state, who):
+        """Read if a majority is current and still replies. Otherwise the client starts again, with a pre-op."""
+        writer = state.writers[who]
+        replying = [at for at in rules.current(writer.members()) if writer.links[at].locked]
+        for at in replying if rules.is_majority(len(replying), self.replicas) else ():
+            after = self.return_read(state, state.disks[at].data, state.known)
+            yield f"returns {REPLICAS[at]}", after.with_writer(who, self.idle)
+        if rules.is_majority(len(writer.members()), self.replicas):
+            yield "unlocks", state.with_writer(who, self.idle)
 
     def recover(self, state, who, left_out=()):
         """Bring the locked copies into a new term, from any source that the rules allow."""

@@ -141,7 +141,7 @@ def _chain(node: Translator, steps: Sequence[Step]) -> Awaitable[Sequence[Outcom
 class Hold:
     """The lock and dirty flag of one object. `members <= seen.keys() <= live` always holds."""
 
-    def __init__(self, afr: ReplicaSet, gfid: Gfid) -> None:
+    def __init__(self, afr: ReplicaSet, gfid: Gfid, read_only: bool = False) -> None:
         self.afr, self.gfid, self.loc = afr, gfid, Loc(gfid)
         self.call = afr.replicas.own_call()
         self.replicas = len(afr.children)
@@ -155,7 +155,9 @@ class Hold:
         """Why replicas have left."""
         self.size: int | None = None
         """The size of the file, if known."""
-        self.expired = False
+        self.read_only = read_only
+        """It serves one read, and sets no dirty flag, which would make the readers of other clients lock too."""
+        self.expired = read_only
         """Whether the next transaction must take a new hold."""
         self.in_flight: set[ReplyFuture[None]] = set()
         """The changes and the new term that are running. No term begins beside them."""
@@ -281,9 +283,11 @@ class Hold:
     async def _lock(self, replicas: Collection[int], command: LockCommand) -> list[int]:
         """Lock, set the dirty flag and read the record. Return the replicas on which another client has the lock."""
         afr, call, busy = self.afr, self.call.with_xdata(Request.PLAIN.xdata), []
+        pre_op: Step = "xattrop", (call, self.loc, XattropKind.ADD_ARRAY, {DIRTY_KEY: ONE})
+        count = 0 if self.read_only else 1
         steps: list[Step] = [
             ("inodelk", (call, DOMAIN, self.loc, command, Flock(owner=call.lk_owner))),
-            ("xattrop", (call, self.loc, XattropKind.ADD_ARRAY, {DIRTY_KEY: ONE})),
+            *[pre_op] * count,
             ("lookup", (inspecting(afr, call), self.loc)),
         ]
         self._locked.update(replicas)
@@ -293,7 +297,7 @@ class Hold:
                 busy.append(replica)
             elif not (results[0].ok and results[-1].errno in ABSENT):
                 try:
-                    self.seen[replica] = Seen.of(afr, replica, results[-1].reply.iatt, results[-1].reply.xdata, 1)
+                    self.seen[replica] = Seen.of(afr, replica, results[-1].reply.iatt, results[-1].reply.xdata, count)
                 except OSError as error:
                     self.drop(replica, error)
         return busy

@@ -164,9 +164,9 @@ class Reader:
 
         is_new = not self._holds.is_open(target.gfid)
         try:
-            return await self._recovery.run({target.gfid: claim}, operation)
+            return await self._recovery.run({target.gfid: claim}, operation, read_only=True)
         finally:
-            if is_new:  # its dirty flag would make all other readers take the lock too
+            if is_new:  # after a recovery, its dirty flag would make all other readers take the lock too
                 self._holds.close_soon(target.gfid)
 
     async def current(self, loc: Loc) -> frozenset[int]:

@@ -92,10 +92,12 @@ class Recovery:
         self._afr, self._holds = afr, holds
         self.hints = Inodes(Hints)
 
-    async def run(self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]]) -> R:
+    async def run(
+        self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]], read_only: bool = False
+    ) -> R:
         """Run a transaction. After `StaleParent`, heal the likely directories, and then all, before it is retried."""
         try:
-            return await self._holds.run(claims, operation)
+            return await self._holds.run(claims, operation, read_only)
         except StaleParent as stale:
             gfid, parents = stale.gfid, stale.parents
         for directories in (parents, None):

@@ -48,6 +48,7 @@ class Transaction:
     """The replicas that have failed in earlier attempts."""
     holds: dict[Gfid, Hold] = field(factory=dict)
     is_shared: bool = False
+    read_only: bool = False
     sent: bool = False
     awaiting_path: frozenset[Gfid] = frozenset()
     """The directories whose ancestors are being settled. Only a stale replica can report one of them as an ancestor."""
@@ -59,8 +60,8 @@ class Transaction:
         return self.holds[gfid]
 
     def require(self, gfids: Collection[Gfid] = ()) -> None:
-        """Raise `Restart` unless the transaction has holds on these objects, and shares none of its holds."""
-        if self.is_shared or not self.holds.keys() >= set(gfids):
+        """Raise `Restart` unless the transaction may write, has holds on these objects, and shares no hold."""
+        if self.is_shared or self.read_only or not self.holds.keys() >= set(gfids):
             raise Restart(gfids)
 
     async def commit(self, changed: Sequence[Hold], unchanged: Sequence[Hold] = ()) -> frozenset[int]:
@@ -194,9 +195,11 @@ class Holds:
         outcomes = await ask_each(afr, afr.replicas.up, lambda each: afr.children[each].lookup(call, Loc(gfid)))
         return seen_in(afr, outcomes, gfid)
 
-    async def run(self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]]) -> R:
-        """Run an operation in a transaction, again after each `Restart`."""
-        work: ReplyFuture[Any] = self._afr.tasks.start(self._run(claims, operation))
+    async def run(
+        self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]], read_only: bool = False
+    ) -> R:
+        """Run an operation in a transaction, again after each `Restart`. The first one ends `read_only`."""
+        work: ReplyFuture[Any] = self._afr.tasks.start(self._run(claims, operation, read_only))
         try:
             result: R = await work
         finally:
@@ -215,14 +218,16 @@ class Holds:
         if self._is_eager and self._afr.servers:
             self._afr.tasks.start(self._run({gfid: None}, operation))
 
-    async def _run(self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]]) -> R:
+    async def _run(
+        self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]], read_only: bool = False
+    ) -> R:
         failed, attempts = set[int](), 0
         while True:
-            transaction = Transaction(self._afr, failed)
+            transaction = Transaction(self._afr, failed, read_only=read_only)
             try:
                 return await self._attempt(transaction, claims, operation)
             except Restart as restart:
-                claims = dict.fromkeys((*claims, *restart.gfids))
+                claims, read_only = dict.fromkeys((*claims, *restart.gfids)), False
             except QuorumLost:
                 attempts += 1
                 if transaction.sent or attempts == ATTEMPTS_MAX:
@@ -241,7 +246,7 @@ class Holds:
                 await ticket.granted
                 queue = self._queues[gfid]
                 if queue.hold is None or (ticket.claim is None and not queue.hold.reusable):
-                    await self._renew(gfid, queue)
+                    await self._renew(gfid, queue, transaction.read_only)
                 assert queue.hold is not None
                 transaction.holds[gfid], queue.used = queue.hold, True
                 transaction.is_shared |= ticket.claim is not None
@@ -259,10 +264,10 @@ class Holds:
             return False
         return self._afr.eager_entry_lock != "off" or not hold.is_dir
 
-    async def _renew(self, gfid: Gfid, queue: Queue) -> None:
+    async def _renew(self, gfid: Gfid, queue: Queue, read_only: bool) -> None:
         if queue.hold is not None:
             await queue.hold.release()
-        hold = queue.hold = Hold(self._afr, gfid)
+        hold = queue.hold = Hold(self._afr, gfid, read_only)
         if not rules.is_majority(len(hold.live), hold.replicas):
             raise hold.lost()
         if self._is_eager and not self._has_timer:
