@@ -12,6 +12,7 @@ from volgraph.graph import Graph, Seams, Translator
 from volgraph.graph.admin import members_of
 from volgraph.graph.graph import own_nodes
 from volgraph.graph.status import refusal
+from volgraph.graph.status.diagnosis import diagnose
 from volgraph.translators.cluster.afr import HEAL_FIRST, Afr, Converter
 from volgraph.translators.common.strict_mode import obstacle_in
 from volgraph.volspec import Dialect, Params, Spec
@@ -93,9 +94,10 @@ async def _scrub(graph: Graph, wanted: Afr, is_strict: bool, wait: float, watch:
 
 
 def _require_all_replicas(mirror: Afr) -> None:
-    if inactive := ", ".join(name for name, member in members_of(mirror).items() if not member.active):
-        fact = f"a conversion needs every replica, and {mirror.name} cannot use {inactive}"
-        raise refusal(errno.ENOTCONN, fact, HEAL_FIRST)
+    if inactive := [name for name, member in members_of(mirror).items() if not member.active]:
+        reasons = {problem.node: f" ({problem.message})" for problem in diagnose(mirror)}
+        names = ", ".join(each + reasons.get(each, "") for each in inactive)
+        raise refusal(errno.ENOTCONN, f"{mirror.name} cannot be converted without {names}", HEAL_FIRST)
 
 
 @asynccontextmanager

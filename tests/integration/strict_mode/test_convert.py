@@ -6,6 +6,7 @@ import os
 import shutil
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import anyio
 import attrs
@@ -21,6 +22,7 @@ from volgraph.graph import Translator, fail
 from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.strict.conversion import Converter
 from volgraph.translators.cluster.afr.strict.holds import DIRTY_KEY
+from volgraph.translators.cluster.afr.strict.sweep import Sweeper
 from volgraph.translators.common.parking import RECORD_KEY
 from volgraph.translators.common.strict_mode import MODE_KEY, Mode
 from volgraph.translators.storage.memory import MemoryStore
@@ -29,6 +31,12 @@ from volgraph.translators.storage.posix.fops import xattr_ops
 
 def fails_with(code):
     return pytest.raises(OSError, check=lambda error: error.errno == code)
+
+
+@pytest.fixture
+def no_sweeps(monkeypatch):
+    """Leave all parked objects to the conversion."""
+    monkeypatch.setattr(Sweeper, "sweep", AsyncMock(return_value=0))
 
 
 # --- interruptions ----------------------------------------------------------------------------------------------------
@@ -84,7 +92,7 @@ class Bricks:
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("to_strict", [True, False])
 @pytest.mark.parametrize("ends_strict", [True, False])
-async def test_conversion_survives_a_kill_at_every_step(to_strict, ends_strict):
+async def test_conversion_survives_a_kill_at_every_step(no_sweeps, to_strict, ends_strict):
     for step in itertools.count():
         bricks = Bricks()
         await bricks.fill(not to_strict)
@@ -138,6 +146,25 @@ async def test_use_after_the_scrub_cancels_the_conversion(monkeypatch, to_strict
         assert vol.graph.top.replicas.up == {0, 1, 2}
 
 
+@pytest.mark.anyio
+@pytest.mark.virtual_time
+async def test_disk_that_dies_during_a_conversion_can_be_replaced(monkeypatch):
+    bricks = Bricks()
+    await bricks.fill(True)
+    with monkeypatch.context() as patch, fails_with(errno.EIO):
+        patch.setattr(Converter, "_revert", AsyncMock(side_effect=fail(errno.EIO)))
+        await bricks.convert(False)
+    bricks.stores["a"] = MemoryStore()
+
+    await bricks.convert(False)
+
+    assert bricks.xattr_keys().isdisjoint((RECORD_KEY, MODE_KEY))
+    async with bricks.open(False) as vol:
+        await vol.admin.accept("a")
+        assert (await vol.heal(verify=True)).clean
+        assert bytes(vol.graph.node("a0").image()["/file"].content) == b"new"
+
+
 # --- posix bricks and commands ----------------------------------------------------------------------------------------
 
 
@@ -159,7 +186,7 @@ def marked(directory):
 
 
 @pytest.mark.parametrize("metadata", ["auto", "sidecar"])
-def test_round_trip_leaves_no_record_or_parked_file(tmp_path, metadata):
+def test_round_trip_leaves_no_record_or_parked_file(no_sweeps, tmp_path, metadata):
     write(local_spec(tmp_path, False, metadata=metadata, options={"replicate": "*:2"}))
     succeeds("convert", spec := local_spec(tmp_path, True))
     assert marked(tmp_path) == "abc"
@@ -308,6 +335,16 @@ def test_init_creates_a_strict_volume_and_rewrites_its_spec(tmp_path, files):
     succeeds("init", spec, *members)
     assert "strict-writes on" in spec.read_text()
     succeeds("status", "--check", spec)
+
+
+def test_init_resume_fills_and_converts_served_bricks(tmp_path):
+    with ExitStack() as stack:
+        ports = {name: stack.enter_context(our_server(tmp_path, name)).port for name in "abc"}
+        (tmp_path / "a/file").write_text("data")
+        clients = "".join(client_volume(name, port, "brick") for name, port in ports.items())
+        (tmp_path / "new.vol").write_text(clients + mirror_volume(True))
+        succeeds("init", "--resume", tmp_path / "new.vol")
+    assert (marked(tmp_path), (tmp_path / "c/file").read_text()) == ("abc", "data")
 
 
 def test_init_strict_refuses_two_members_and_a_default_volume(tmp_path):

@@ -271,10 +271,13 @@ class AfrSettings(Translator, ModeUser):
         """Yield what `strict-writes` cannot work with: children, other options, and the fops of a subclass."""
         count = len(self.children)
         if count < STRICT_REPLICAS_MIN:
-            problem = f"needs at least {STRICT_REPLICAS_MIN} replicas, so that a majority survives the loss of one"
-            yield "strict-writes", problem, "add a replica first, or remove the option"
+            problem = (
+                f"strict-writes needs at least {STRICT_REPLICAS_MIN} replicas, so that a majority survives an outage"
+            )
+            hint = "list all replicas; to change their number, first remove the option and run `volgraph convert`"
+            yield "strict-writes", problem, hint
         for node in filter(None, map(obstacle_in, self.children)):
-            problem = f"needs the terms and locks of plain bricks, and '{node.name}' is a {node.type_name}"
+            problem = f"strict-writes needs the terms that bricks store, and '{node.name}' is a {node.type_name}"
             yield "strict-writes", problem, f"use local or served bricks, and put other translators above {self.name}"
         has_arbiters = False
         with suppress(ValueError):  # `_arbiter_problems` reports an invalid option
@@ -296,7 +299,7 @@ class AfrSettings(Translator, ModeUser):
                 yield key, f"conflicts with strict-writes, which {reason}", f"remove option {key}"
         for subclass in takewhile(lambda each: not each.__module__.startswith(f"{__package__}."), type(self).__mro__):
             if fops := ", ".join(sorted(FOPS.keys() & vars(subclass))):
-                problem = f"would bypass the fops that {subclass.__name__} overrides: {fops}"
+                problem = f"strict-writes would bypass the fops that {subclass.__name__} overrides: {fops}"
                 yield "strict-writes", problem, "override them in a separate translator above the mirror"
 
     def _arbiter_problems(self) -> Iterator[tuple[str | None, str, str]]:

@@ -41,7 +41,7 @@ from .holds import DIRTY_KEY
 CALL = Call(pid=INTERNAL_PID)
 ALL_XATTRS = CALL.with_xdata({"list-xattr": 1})
 HEAL_FIRST = Remedy(
-    f"undo the change of option strict-writes in {SPEC} until the volume is healthy; to see what it needs",
+    f"give strict-writes its former value in {SPEC} until the volume is healthy; to see what it needs",
     ("volgraph", "status", SPEC),
 )
 
