@@ -10,11 +10,9 @@ from typing import TypeAlias
 
 from volgraph.graph import Graph, Seams, Translator
 from volgraph.graph.admin import members_of
-from volgraph.graph.graph import own_nodes
 from volgraph.graph.status import refusal
 from volgraph.graph.status.diagnosis import diagnose
-from volgraph.translators.cluster.afr import HEAL_FIRST, Afr, Converter
-from volgraph.translators.common.strict_mode import obstacle_in
+from volgraph.translators.cluster.afr import HEAL_FIRST, Afr, Converter, mirrors_of_bricks
 from volgraph.volspec import Dialect, Params, Spec
 
 from .errors import StrPath
@@ -50,12 +48,6 @@ async def convert(
         raise TypeError("convert opens the bricks several times, so it needs a spec and not a translator")
     link = partial(linked, spec, top, wait, params, types, dialect, seams)
     return [each.name for each in mirrors_of_bricks(await link()) if await convert_mirror(link, each, seconds(wait))]
-
-
-def mirrors_of_bricks(graph: Graph) -> list[Afr]:
-    """Return the mirrors that can have either mode."""
-    mirrors = [node for node in own_nodes(graph.top) if isinstance(node, Afr)]
-    return [each for each in mirrors if not any(map(obstacle_in, each.children))]
 
 
 async def convert_mirror(link: Link, mirror: Afr, wait: float, watch: Watch = nullcontext) -> bool:

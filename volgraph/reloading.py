@@ -47,7 +47,7 @@ from volgraph.graph.status.probe import query
 from volgraph.graph.translator import implementation_of, is_server
 from volgraph.graph.walk import visit_tree
 from volgraph.translators.base.exchange import Frontend, Gate
-from volgraph.translators.common.strict_mode import ModeUser
+from volgraph.translators.storage.strict_mode import ModeUser
 from volgraph.volspec import Spec, SpecError
 
 from .sharing.acquire import refuse_overlaps

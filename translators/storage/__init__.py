@@ -8,6 +8,7 @@ because they share these modules:
     permissions     permission checks and POSIX ACLs
     changelog       xattrop arithmetic, the heal indexes and baselines
     missed_changes  the journal of changes that other replicas missed, by name
+    strict_mode     the marker of a mirror with `strict-writes`
     drift           stamps that reveal out-of-band edits
 
 `fd_locks` tracks fcntl locks on the client side, for protocol/client and cluster/afr. `direct_copy` is

@@ -9,9 +9,10 @@ from typing import Any
 import anyio
 
 from volgraph.graph.status import Remedy
+from volgraph.translators.cluster.afr import mirrors_of_bricks
 from volgraph.volspec.errors import printable
 
-from ..conversion import convert_mirror, mirrors_of_bricks
+from ..conversion import convert_mirror
 from .common import UsageError, add_command, add_spec_options, linked, report, run
 from .heal import progress_shown
 

@@ -38,7 +38,7 @@ from volgraph.graph.status.text import hints, human, lines
 from volgraph.translators.cluster.access import ACL_KEYS, Access
 from volgraph.translators.cluster.merge import prepare_merge, require_mergeable, restricted_mode
 from volgraph.translators.common.mountpoints import may_create, missing_by_fstab
-from volgraph.translators.common.strict_mode import MODE_KEY, ModeUser
+from volgraph.translators.storage.strict_mode import MODE_KEY, ModeUser
 from volgraph.volspec import parse
 from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import YAML_SUFFIXES

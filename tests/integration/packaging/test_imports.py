@@ -33,7 +33,7 @@ LAYERS = """
     volgraph/sharing volgraph/spec_checks.py
     volgraph/reloading.py
     volgraph/opening.py
-    volgraph/sync volgraph/daemon
+    volgraph/sync volgraph/daemon volgraph/conversion.py
     volgraph/connecting.py
     volgraph/fsspec volgraph/testing
     volgraph/__init__.py

@@ -24,9 +24,9 @@ from volgraph.translators.cluster.afr.strict.conversion import Converter
 from volgraph.translators.cluster.afr.strict.holds import DIRTY_KEY
 from volgraph.translators.cluster.afr.strict.sweep import Sweeper
 from volgraph.translators.common.parking import RECORD_KEY
-from volgraph.translators.common.strict_mode import MODE_KEY, Mode
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.translators.storage.posix.fops import xattr_ops
+from volgraph.translators.storage.strict_mode import MODE_KEY, Mode
 
 
 def fails_with(code):
@@ -74,15 +74,14 @@ class Bricks:
     def convert(self, strict):
         return volgraph.convert(self.spec(strict), types=self.types)
 
-    async def fill(self, strict):
+    async def fill(self, strict, removed="/gone/a/b/c"):
         """Leave changes and removals that replica c has missed."""
         async with self.open(strict) as vol:
-            await vol.makedirs("/gone/below")
+            await vol.makedirs(removed)
             await vol.write_bytes("/file", b"old")
             vol.graph.node("c0").crash()
             await vol.write_bytes("/file", b"new")
-            await vol.rmdir("/gone/below")
-            await vol.rmdir("/gone")
+            await vol.rmtree("/gone")
 
     def xattr_keys(self):
         return {key for store in self.stores.values() for inode in store.inodes.values() for key in inode.xattrs}
@@ -95,7 +94,7 @@ class Bricks:
 async def test_conversion_survives_a_kill_at_every_step(no_sweeps, to_strict, ends_strict):
     for step in itertools.count():
         bricks = Bricks()
-        await bricks.fill(not to_strict)
+        await bricks.fill(not to_strict, "/gone")
         assert (RECORD_KEY in bricks.xattr_keys()) != to_strict
         bricks.budget = step
         with suppress(OSError):

@@ -14,7 +14,7 @@ from volgraph.graph import Graph, State
 from volgraph.graph.status.diagnosis import diagnose
 from volgraph.testing import FaultInjector, simulated
 from volgraph.translators import Afr, Cipher, DelayGen, Locks, Memory, Shard, Trace, WriteBehind
-from volgraph.translators.common.strict_mode import MODE_KEY, BrickKind
+from volgraph.translators.storage.strict_mode import MODE_KEY, BrickKind
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -31,7 +31,16 @@ from volgraph.graph.healing import HealItem, HealReport
 
 from .afr import Afr
 from .scan import blamed_replicas
-from .strict.conversion import HEAL_FIRST, Converter
+from .strict.conversion import HEAL_FIRST, Converter, mirrors_of_bricks
 from .superblock import mirror_labels
 
-__all__ = ["HEAL_FIRST", "Afr", "Converter", "HealItem", "HealReport", "blamed_replicas", "mirror_labels"]
+__all__ = [
+    "HEAL_FIRST",
+    "Afr",
+    "Converter",
+    "HealItem",
+    "HealReport",
+    "blamed_replicas",
+    "mirror_labels",
+    "mirrors_of_bricks",
+]

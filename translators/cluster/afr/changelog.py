@@ -50,9 +50,9 @@ from volgraph.graph._attrs import define, frozen
 from volgraph.graph.xdata import BASELINE_KEY, LOST_KEY, MISSED_KEY, REMEMBERED_KEY, SETTLE_KEY, STRICT_KEY
 from volgraph.translators.common.missed_changes import NOTHING, MissedChange, PreImage, ours, pack, replica_tag
 from volgraph.translators.common.parking import RECORD_KEY
-from volgraph.translators.common.strict_mode import MODE_KEY
 from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, GENERATION_SUFFIX, index_of
 from volgraph.translators.storage.changelog import ARBITER_MARKER as ARBITER_MARKER
+from volgraph.translators.storage.strict_mode import MODE_KEY
 
 from . import superblock
 

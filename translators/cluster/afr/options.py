@@ -17,7 +17,7 @@ from volgraph.graph.healing import RULE_FORMS
 from volgraph.graph.options import Converted
 from volgraph.graph.registry import USE_GLUSTERFS
 from volgraph.translators.common.cluster import fits, pattern_warning
-from volgraph.translators.common.strict_mode import ModeUser, obstacle_in
+from volgraph.translators.storage.strict_mode import ModeUser, obstacle_in
 
 from .changelog import NO_REPLICAS, is_ambiguous_name
 from .quorum import Quorum, quorum_of, risks_of

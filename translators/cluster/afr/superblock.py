@@ -2,7 +2,7 @@
 
 `FIELDS` lists them all. No other module names, encodes or decodes a root key. A missing or malformed value decodes as
 absent, so a damaged root never prevents a mirror from opening. The mode marker, which bricks also read, is separate
-(see `common.strict_mode`).
+(see `storage.strict_mode`).
 
 The key of a field is `trusted.afr.<afr>` followed by its suffix. All suffixes end in `.volgraph-id` or
 `.volgraph-milestone`, so that bricks do not mistake the values for changelog counters.
@@ -20,9 +20,9 @@ from typing import Any, TypeAlias, TypeVar
 from volgraph.graph import ROOT_LOC, Call, Gfid, Translator, XattropKind, Xdata
 from volgraph.graph._attrs import field, frozen
 from volgraph.translators.common.cluster import Label, synced
-from volgraph.translators.common.strict_mode import ModeMarker
 from volgraph.translators.storage.changelog import AFR_PREFIX, GENERATION_SUFFIX, ID_SUFFIX
 from volgraph.translators.storage.changelog import ID_BYTES as ID_BYTES
+from volgraph.translators.storage.strict_mode import ModeMarker
 
 T = TypeVar("T")
 

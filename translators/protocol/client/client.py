@@ -72,8 +72,8 @@ from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of
 from volgraph.graph.status.text import advice
 from volgraph.graph.translator import cluster_above, exporting_server
 from volgraph.graph.xdata import MISSED_KEY, WAY_KEY
-from volgraph.translators.common.strict_mode import BrickEndpoint, BrickKind, ModeUser
 from volgraph.translators.storage.locks import LockKeeper, LockStatus
+from volgraph.translators.storage.strict_mode import BrickEndpoint, BrickKind, ModeUser
 
 from ..auth import CA_LIST, CLEARTEXT_PASSWORD, OWN_CERT, PRIVATE_KEY, UNUSED, is_local, missing_files, tls_context
 from ..gluster_compat import split_xattrop

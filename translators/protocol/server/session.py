@@ -32,7 +32,7 @@ from volgraph.graph.runtime.seams import Seams, monotonic_here
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.translators.base.exchange import behind
-from volgraph.translators.common.strict_mode import BrickEndpoint, BrickKind, endpoint_of, kind_of, obstacle_in
+from volgraph.translators.storage.strict_mode import BrickEndpoint, BrickKind, endpoint_of, kind_of, obstacle_in
 
 from ..wire import codecs, handshake, rpc
 from ..wire.procedures import RESULT

@@ -16,7 +16,7 @@ import attrs
 from volgraph.graph import Flock, Gfid, ProtocolError, State
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.placement import Outline, fits_anywhere
-from volgraph.translators.common.strict_mode import BrickKind
+from volgraph.translators.storage.strict_mode import BrickKind
 
 from . import codecs
 from .fields import LABEL_BYTES_MAX, pack_flock, unpack_flock

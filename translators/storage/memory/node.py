@@ -37,7 +37,7 @@ from volgraph.graph.options import Converted, size
 from volgraph.graph.status import Code, Impact, Problem
 from volgraph.graph.translator import FopTable
 from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, STRICT_KEY, SUSPECT_KEY
-from volgraph.translators.common.strict_mode import MODE_KEY, BrickEndpoint, BrickKind
+from volgraph.translators.storage.strict_mode import MODE_KEY, BrickEndpoint, BrickKind
 
 from .. import permissions
 from ..base import XATTR_NAMESPACES, Leaf, check_name, check_offset, is_pattern, matching

@@ -40,7 +40,7 @@ from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of,
 from volgraph.graph.status.diagnosis import down_with
 from volgraph.graph.status.text import advice, one_line
 from volgraph.translators.common.mountpoints import create_on_empty_disk, may_create
-from volgraph.translators.common.strict_mode import BrickEndpoint, BrickKind
+from volgraph.translators.storage.strict_mode import BrickEndpoint, BrickKind
 
 from ..base import Forgotten, Leaf
 from ..locks import LockStatus

@@ -1,4 +1,4 @@
-"""Agreement between a spec and the mode that its bricks store (see `common.strict_mode`)."""
+"""Agreement between a spec and the mode that its bricks store (see `storage.strict_mode`)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entries, Fd, Translator
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.status import SPEC, Remedy, refusal
-from volgraph.translators.common.strict_mode import BrickKind, Mode, ModeMarker, kind_of
+from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker, kind_of
 
 from ..replica_set import ReplicaSet
 from ..superblock import MemberOrder

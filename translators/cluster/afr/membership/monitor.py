@@ -37,8 +37,8 @@ from volgraph.graph.errors import with_errno
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.cluster import INTERNAL_PID, NEVER_SYNCED, REFUSALS
-from volgraph.translators.common.strict_mode import BrickKind, Mode, ModeMarker, kind_of
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
+from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker, kind_of
 
 from .. import superblock
 from ..changelog import Keys

@@ -26,8 +26,8 @@ from volgraph.graph.status.diagnosis import causes, diagnose
 from volgraph.translators.cluster.merge import prepare_merge
 from volgraph.translators.common.cluster import synced
 from volgraph.translators.common.missed_changes import NOTHING
-from volgraph.translators.common.strict_mode import Mode, ModeMarker
 from volgraph.translators.storage.changelog import AFR_PREFIX
+from volgraph.translators.storage.strict_mode import Mode, ModeMarker
 
 from .. import superblock
 from ..changelog import CONTENTS, Changelog, Kind, Update, clear

@@ -13,14 +13,16 @@ from typing import ClassVar
 
 import attrs
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Event, Gfid, Loc, State, Translator
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Event, Gfid, Graph, Loc, State, Translator
+from volgraph.graph.graph import own_nodes
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.xdata import CLIENTS_KEY, STRICT_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import INTERNAL_PID, synced
 from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, CopyState, Request, parse_parked_name
-from volgraph.translators.common.strict_mode import (
+from volgraph.translators.storage.changelog import marked
+from volgraph.translators.storage.strict_mode import (
     MODE_KEY,
     BrickKind,
     Mode,
@@ -28,10 +30,11 @@ from volgraph.translators.common.strict_mode import (
     ModeUser,
     endpoint_of,
     kind_of,
+    obstacle_in,
 )
-from volgraph.translators.storage.changelog import marked
 
 from .. import superblock
+from ..afr import Afr
 from ..changelog import Field
 from ..membership.mode import CONVERT, conflict_with, mode_refusal
 from ..membership.state import Reject, Rejection
@@ -44,6 +47,12 @@ HEAL_FIRST = Remedy(
     f"give strict-writes its former value in {SPEC} until the volume is healthy; to see what it needs",
     ("volgraph", "status", SPEC),
 )
+
+
+def mirrors_of_bricks(graph: Graph) -> list[Afr]:
+    """Return the mirrors that can have either mode."""
+    mirrors = [node for node in own_nodes(graph.top) if isinstance(node, Afr)]
+    return [each for each in mirrors if not any(map(obstacle_in, each.children))]
 
 
 @attrs.define(eq=False)

@@ -12,7 +12,6 @@ from volgraph.graph._attrs import define
 from volgraph.graph.xdata import BASELINE_KEY, HANDLE_TIME_KEY, MISSED_KEY, NAMELESS_KEY, PATH_KEY, SUSPECT_KEY
 from volgraph.translators.common.nameless import requested_gfid
 from volgraph.translators.common.parking import Request
-from volgraph.translators.common.strict_mode import MODE_KEY
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage.base import (
     check_trust,
@@ -27,6 +26,7 @@ from volgraph.translators.storage.base import (
 from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY, XATTROP, apply_xattrop, index_of
 from volgraph.translators.storage.missed_changes import addresses_journal
 from volgraph.translators.storage.permissions import ACCESS
+from volgraph.translators.storage.strict_mode import MODE_KEY
 
 from ..disk import access_checks
 from ..disk.access_checks import retry_with_owner_access
