@@ -15,29 +15,49 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
+from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.common.parking import PARKING_GFID, CopyState, parked_name, parse_parked_name
 
-from .handles import NEW, sync_directory
+from .handles import NEW, Directories, Handles, sync_directory
+from .lockfile import Owner
+from .metadata import InodeMetadata
 from .paths import READ_DIRECTORY, Found, Place, is_at, is_gone
-
-if TYPE_CHECKING:
-    from .brick import Brick
+from .space import Ballast
 
 DIRECTORY = b"volgraph.parked"
 REPLACED = b".replaced"
 """Suffix of a staged handle in `NEW` that records where the victim of a rename was."""
 
 
+class ParkingBrick(Protocol):
+    """The part of `Brick` that parking uses."""
+
+    disk: Disk
+    fd: int
+    owner: Owner
+    metadata: InodeMetadata
+    ballast: Ballast
+    handles: Handles
+    directories: Directories
+    unlinked: set[Gfid]
+
+    def has(self, gfid: Gfid) -> bool: ...
+    def directory(self, gfid: Gfid) -> int: ...
+    def find_and_repair(self, parent: Gfid, dir_fd: int, name: bytes) -> Found: ...
+    def find_if_exists(self, parent: Gfid, dir_fd: int, name: bytes) -> Found | None: ...
+    def move(self, source: Found, target: Found | None, new_fd: int, old: Place, new: Place) -> None: ...
+
+
 @define(eq=False)
 class Parking:
     """The parked objects of one brick."""
 
-    brick: Brick
+    brick: ParkingBrick
     names: dict[Gfid, bytes] = field(init=False, factory=dict)
     """The entry of each parked object."""
     verified: set[Gfid] = field(init=False, factory=set)

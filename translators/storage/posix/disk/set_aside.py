@@ -11,17 +11,16 @@ import logging
 import os
 import time
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from volgraph.graph import NULL_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.xdata import CHANGED
 
 from .handles import sync_directory
+from .parking import Parking, ParkingBrick
 from .paths import NOWHERE, READ_DIRECTORY, Found, link_to
-
-if TYPE_CHECKING:
-    from .brick import Brick
+from .records import StampTable
 
 log = logging.getLogger("volgraph.posix")
 
@@ -29,11 +28,22 @@ DIRECTORY = b"volgraph.set-aside"
 COPY_BYTES = 1 << 20
 
 
+class SetAsideBrick(ParkingBrick, Protocol):
+    """The part of `Brick` that this module uses."""
+
+    parking: Parking
+    stamps: StampTable
+
+    def find_nameless(self, gfid: Gfid) -> Found | None: ...
+    def clean_up(self, found: Found) -> None: ...
+    def remove_leftovers(self, gfid: Gfid) -> None: ...
+
+
 @define(eq=False)
 class SetAside:
     """The objects that one brick has set aside."""
 
-    brick: Brick
+    brick: SetAsideBrick
     count: int = field(init=False, default=0)
 
     def recount(self) -> None:
