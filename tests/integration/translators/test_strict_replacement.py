@@ -90,7 +90,7 @@ async def accept_until(stores, step, keep):
 
 
 @pytest.mark.parametrize("last", [25, soak(1000)])
-@pytest.mark.parametrize("keep", ["all", "synced"])
+@pytest.mark.parametrize("keep", [soak("all"), "synced"])
 @pytest.mark.parametrize("disk", ["new", "restored"])
 async def test_accept_survives_being_killed_at_any_step(disk, keep, last):
     initial, tree = await with_replaced_disk(disk)

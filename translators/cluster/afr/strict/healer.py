@@ -233,6 +233,7 @@ class HealRun:
     listed: float = math.inf
     """Further healed objects are only counted, in `unlisted`."""
     size_max: float = math.inf
+    """Larger files are left to a later heal."""
     suspects: Collection[Gfid] = ()
     """Objects to compare even without `verify`."""
     healed: dict[Gfid, HealItem] = field(init=False, factory=dict)
@@ -300,6 +301,8 @@ class HealRun:
             return
         self._queued.discard(gfid)
         self.left.pop(gfid, None)
+        if is_due:
+            self.healer.wake_later()
         if is_due or found.stale:
             self.left[gfid] = found.as_item(self._afr)
         elif is_indexed and (found.need is Need.NOTHING or not found.copies):

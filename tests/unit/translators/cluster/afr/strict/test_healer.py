@@ -6,10 +6,12 @@ import anyio
 import pytest
 
 from tests.support.cluster.shared_mirror import shared_mirror
-from tests.support.cluster.strict_healing import change, populate, strict_volume
+from tests.support.cluster.strict_healing import change, new_stores, populate, strict_volume
 from volgraph.graph.admin import Membership, SelfHealing, find
+from volgraph.graph.healing import HealRequest
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.heal.context import HealContext
+from volgraph.translators.cluster.afr.strict import healer
 from volgraph.translators.cluster.afr.strict.recovery import Recovery
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -201,3 +203,40 @@ async def test_outer_mirror_never_applies_its_rules_to_a_strict_one(fault, monke
         assert (await s.vol.heal(verify=True)).clean
         await s.assert_converged()
         assert (s.tree("c")["/f"], inspected) == (b"newer", {"outer"})
+
+
+async def test_three_of_five_replicas_heal_from_one():
+    async with strict_volume(new_stores("abcde")) as s:
+        await populate(s.vol)
+        await s.cut("de")
+        await change(s.vol)
+        await s.cut("ab")
+        assert not (await s.vol.heal()).failed
+        assert s.tree("d") == s.tree("e") == s.tree("a")
+
+
+async def test_short_lived_client_postpones_large_files(monkeypatch):
+    monkeypatch.setattr(healer, "QUICK_BYTES_MAX", 10_000)
+    async with strict_volume(self_heal_daemon=True) as s:
+        await s.vol.write_bytes("/f", b"old")
+        await s.cut("c")
+        await s.vol.write_bytes("/f", b"x" * 20_000)
+        await s.cut("a")
+        await anyio.sleep(10)
+        assert s.tree("c")["/f"] == b"old"
+        await anyio.sleep(120)
+        assert s.tree("c") == s.tree("b")
+
+
+async def test_slow_scheduled_scrub_does_not_delay_a_heal():
+    async with strict_volume(self_heal_daemon=True) as s:
+        await populate(s.vol)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(find(s.afr, SelfHealing).heal, HealRequest(verify=True, background=True, rate=100))
+            await s.cut("c")
+            await change(s.vol)
+            await s.cut("")
+            await anyio.sleep(1)
+            assert s.tree("c") == s.tree("a")
+            assert (await s.vol.health()).progress
+        await s.assert_converged()
