@@ -29,6 +29,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.walk import count_entries
 from volgraph.graph.xdata import PATH_KEY
+from volgraph.translators.common.parking import UNVERIFIED_INDEX_GFID
 from volgraph.translators.storage.changelog import (
     AFR_PREFIX,
     DIRTY_KEY,
@@ -192,12 +193,17 @@ async def index_of(node: Translator, call: Call, indices: Sequence[str] = INDICE
     for index in indices:
         try:
             where = Gfid((await node.getxattr(call, ROOT_LOC, index)).values[index])
-            gfids |= gfids_of(await entries_of(node, call, where))
+            gfids |= _gfids_of(await entries_of(node, call, where))
         except OSError as error:
             if error.errno in (errno.ENODATA, errno.EOPNOTSUPP, errno.ENOENT, errno.ESTALE):
                 return None
             raise
     return gfids
+
+
+async def unverified(afr: ReplicaSet, replica: int) -> set[Gfid]:
+    """Return the objects that have not been recovered since a brick lost power."""
+    return _gfids_of(await entries_of(afr.children[replica], afr.replicas.own_call(), UNVERIFIED_INDEX_GFID))
 
 
 async def drop_from_indices(afr: ReplicaSet, gfid: Gfid, exists: bool) -> None:
@@ -228,7 +234,7 @@ async def blamed_replicas(brick: Translator, call: Call) -> set[str]:
     return {key.removeprefix(AFR_PREFIX) for key in keys if ".volgraph-" not in key}
 
 
-def gfids_of(entries: Iterable[Entry]) -> set[Gfid]:
+def _gfids_of(entries: Iterable[Entry]) -> set[Gfid]:
     """Return the gfids among the entries of an index. The name of its base file is not a gfid."""
     found: set[Gfid] = set()
     for entry in entries:

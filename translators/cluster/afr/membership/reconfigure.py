@@ -10,27 +10,30 @@ killed partway, the command must be run again.
 from __future__ import annotations
 
 import errno
+import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
 import anyio.lowlevel
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, fail, fan_out
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, XattropKind, fail, fan_out
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Remote, find
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.helpers import entries_of as list_entries
+from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.graph.status.diagnosis import causes, diagnose
 from volgraph.translators.cluster.merge import prepare_merge
 from volgraph.translators.common.cluster import synced
 from volgraph.translators.common.missed_changes import NOTHING
+from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, Request
 from volgraph.translators.storage.changelog import AFR_PREFIX
 from volgraph.translators.storage.strict_mode import Mode, ModeMarker
 
 from .. import superblock
-from ..changelog import CONTENTS, Changelog, Kind, Update, clear
+from ..changelog import CONTENTS, ZEROS, Changelog, Kind, Update, clear, packed
 from ..heal.compare import compare_bytes
 from ..heal.lost_files import reports_loss
 from ..journal import blame_contents, forget
@@ -43,7 +46,7 @@ from ..replica_set import ReplicaSet
 from ..replicas import Replicas
 from ..report import difference
 from ..scan import find_on, probe, visit_objects, walk
-from ..strict.rebuild import invalidate
+from ..strict.rules import PLACEHOLDER
 from ..superblock import NO_ID, Identity, Superblock, Tombstones
 from .admission import agreeing, is_on_no_list, was_removed
 from .clients import require_known_to_all, require_used_by_none, warn_of_first_release
@@ -51,6 +54,8 @@ from .mode import RESIZE, require_matching_mode
 from .monitor import MembershipMonitor
 from .outdated import OlderDisk, ResyncMarkers, last_use
 from .state import Member, Reject, State
+
+log = logging.getLogger("volgraph.afr")
 
 # --- empty replicas ---------------------------------------------------------------------------------------------------
 
@@ -349,6 +354,24 @@ async def _replace_disk(
         await _write_lists(afr, monitor, child, others, member.rolled_back, await _tombstones(afr, others), {})
     for each in (*sorted(others), child):
         monitor.probe(each)
+
+
+async def invalidate(afr: ReplicaSet, replica: int) -> None:
+    """Make every copy on a disk that does not serve yet a dirty placeholder, because it may have forgotten ballots.
+
+    The contents stay, so a heal copies only what differs. This can be repeated after an interruption.
+    """
+    node, keys, call = afr.children[replica], afr.replicas.keys, afr.replicas.own_call()
+    log.info("%s: every copy on %s will be overwritten: the operator has accepted its disk", afr.name, node.name)
+    values = {RECORD_KEY: PLACEHOLDER.pack(), keys.dirty: packed(Kind.DATA, 1), **dict.fromkeys(keys.pending, ZEROS)}
+
+    async def store(gfid: Gfid) -> None:
+        await node.xattrop(call.with_xdata(Request.SYNC_AFTER.xdata), Loc(gfid), XattropKind.GET_AND_SET, values)
+
+    await store(ROOT_GFID)
+    for top in ROOT_GFID, PARKING_GFID:
+        async for directory in walk([node], call, top, needs_all=True):
+            await run_concurrently(store, [iatt.gfid for iatt in directory.objects])
 
 
 def _has_position(afr: ReplicaSet, child: int) -> bool:

@@ -14,7 +14,6 @@ Modules, in reading order:
     survey         what an object needs from the healer
     healer         heals and scrubs of the volume
     conflicts      choosing a source where terms do not decide
-    rebuild        replaced disks, and bricks that have lost power
     admin          the operator's commands
 """
 

@@ -13,26 +13,28 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from volgraph.graph import ROOT_GFID, Gfid, fail
+from volgraph.graph import ROOT_GFID, Gfid, Loc, XattropKind, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.healing import HealCode, HealItem, HealReport, Resolution
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.walk import count_entries
+from volgraph.translators.common.parking import Request
 
+from ..changelog import Kind, packed
 from ..heal.conflict_copies import prune_conflict_copies
 from ..heal.history import ScrubCursor, heal_ended, history_of, note_undecided
 from ..heal.resync import trust_rebuilt
 from ..heal.service import HealService, OnHealed, ignore
 from ..heal.throttle import OBJECT_BYTES, HealProgress, Throttle
+from ..read.inspection import ABSENT
 from ..reconcile.policy import Policy
 from ..replica_set import ReplicaSet
 from ..replicas import QUICK_BYTES_MAX
 from ..report import replica_errors
-from ..scan import GfidLocator, drop_from_indices, walk
+from ..scan import GfidLocator, drop_from_indices, unverified, walk
 from . import rules
 from .conflicts import choose_source
-from .rebuild import flag_unverified, unverified
 from .recovery import CopiesDiffer, Healed, OnlyPartialCopies
 from .survey import Need, Survey, names, survey
 
@@ -79,6 +81,16 @@ class StrictHealer(HealService):
     # --- finding work ------------------------------------------------------------------------------------------------
 
     async def candidates(self, full: bool, on: Collection[int] | None = None) -> set[Gfid]:
+        while self.may_heal:
+            generation = self.afr.replicas.generation
+            try:
+                return await self._search(full, on)
+            except OSError:
+                if generation == self.afr.replicas.generation:  # otherwise a replica may have gone offline
+                    raise
+        raise fail(errno.ENOTCONN, f"{self.afr.name}: quorum is not met")
+
+    async def _search(self, full: bool, on: Collection[int] | None) -> set[Gfid]:
         afr, found = self.afr, await self.marked(on=on)
         if full or found is None:
             found = {ROOT_GFID, *(found or ())}
@@ -209,6 +221,18 @@ class StrictHealer(HealService):
                     raise
             if before == (run.repairs, afr.replicas.generation) and not (destroyed and run.left):
                 break
+
+
+async def flag_unverified(afr: ReplicaSet, replica: int) -> None:
+    """Make the remaining unverified copies dirty, so that they are still compared once the brick is trusted."""
+    node, flag = afr.children[replica], {afr.replicas.keys.dirty: packed(Kind.DATA, 1)}
+    call = afr.replicas.own_call().with_xdata(Request.SYNC_AFTER.xdata)
+    for gfid in sorted(await unverified(afr, replica)):
+        try:
+            await node.xattrop(call, Loc(gfid), XattropKind.ADD_ARRAY, flag)
+        except OSError as error:
+            if error.errno not in ABSENT:
+                raise
 
 
 def _report(unhealed: Iterable[HealItem]) -> HealReport:

@@ -19,11 +19,10 @@ from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.translators.common.parking import Request
 
 from ..replica_set import ReplicaSet
-from ..scan import INDICES
+from ..scan import INDICES, unverified
 from . import rules
 from .copying import Copier, add_placeholders, equal_members, find
 from .holds import Hold, QuorumLost, Seen, abandoning
-from .rebuild import unverified
 from .rules import Action, Intent
 from .transaction import Claim, Holds, Transaction, common_members
 
