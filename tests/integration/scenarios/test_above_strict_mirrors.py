@@ -13,7 +13,7 @@ from tests.support.stack_matrix import assert_heals
 from tests.support.strict_stacks import set_offline, strict_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 from volgraph.graph.xdata import DRIFT_KEY, OUT_OF_BAND, UNCHANGED
-from volgraph.translators import Afr, Memory, Shard, Unify
+from volgraph.translators import Afr, Memory, Shard, Trash, Unify
 from volgraph.translators.cluster.afr.strict.sweep import DELAY_SECONDS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -144,6 +144,18 @@ async def test_unlinked_file_is_unavailable_while_too_few_replicas_have_it():
                 await file.pread(9999, 0)
             await set_offline(mirror, None)
             assert await file.pread(9999, 0) == DATA
+
+
+@pytest.mark.parametrize("strict_writes", [False, True])
+async def test_unlinked_file_can_be_overwritten_after_trash_has_copied_it(strict_writes):
+    mirror = Afr("m", [Memory(name) for name in "abc"], strict_writes=strict_writes)
+    async with volgraph.open(Trash("trash", [mirror])) as vol:
+        await vol.write_bytes("f", b"old")
+        mirror.children[0].crash()
+        async with vol.open("f", "r+b") as file:
+            await vol.unlink("f")
+            await file.write(b"new")
+            assert await file.pread(9, 0) == b"new"
 
 
 async def test_removed_open_directory_is_empty():

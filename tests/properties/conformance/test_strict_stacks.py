@@ -43,6 +43,8 @@ def test_contracts_hold(bricks, state, strict_reads, backend, tmp_path):
         return strict_volume([*map(brick, "abc")], state, bricks == "served", strict_reads=strict_reads)
 
     without = NOT_WHILE_ROLLING if state == "rolling" else {}
+    if bricks == "served" and state != "healthy":
+        without = {**without, "a_lock_has_an_owner": "`Switch` names a client, from which the owner is derived"}
     check_conformance(brick=volume, backend=backend, only=contracts(brick=False), examples=2, without=without)
 
 

@@ -421,7 +421,7 @@ class Trash(ChangeHook, Placed):
                 return False
         if change.size is None:
             return (change.fop == "rmdir") == old.is_dir
-        if not change.overwrites or not old.is_file:
+        if not change.overwrites or not old.is_file or not old.nlink:
             return False
         if change.size == 0:  # SQLite can end each transaction by truncating the journal that it has written
             return not (is_temporary and self._has_written(target))
