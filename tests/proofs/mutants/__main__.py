@@ -31,6 +31,7 @@ from tests.proofs.mutants.power import POWER
 from tests.proofs.mutants.reading import READING
 from tests.proofs.mutants.several_clients import SEVERAL_CLIENTS
 from tests.proofs.mutants.stand_ins import STAND_INS
+from tests.proofs.mutants.strict import STRICT
 from tests.proofs.mutants.trees import TREES
 
 __all__ = ["MUTANTS", "Hunted", "Mutant", "hunt", "majority", "mirror"]
@@ -51,6 +52,7 @@ MUTANTS = tuple(
             *EDITS,
             *SEVERAL_CLIENTS,
             *STAND_INS,
+            *STRICT,
             *TREES,
         ),
         key=lambda mutant: mutant.id,

@@ -49,7 +49,7 @@ def draw_path_workload(seed: int) -> Workload:
         when = (period + 0.5) * PERIOD_SECONDS
         for _ in range(rng.randint(1, 5)):
             steps = rng.choice(workload)
-            do, path, target = _draw_operation(rng, Do.HEAL if rng.random() < 0.05 else rng.choice(mix), mix, paths)
+            do, path, target = draw_operation(rng, Do.HEAL if rng.random() < 0.05 else rng.choice(mix), mix, paths)
             pause = abs(round(when - sum(step.pause for step in steps), 3))
             block, sync, cached = rng.randrange(BLOCKS), rng.random() < synced, rng.random() < 0.5
             steps.append(Step(pause, do, path, block if do is Do.WRITE else 0, target, sync, cached))
@@ -57,7 +57,7 @@ def draw_path_workload(seed: int) -> Workload:
     return workload
 
 
-def _draw_operation(rng: random.Random, do: Do, mix: tuple[Do, ...], paths: set[bytes]) -> tuple[Do, bytes, bytes]:
+def draw_operation(rng: random.Random, do: Do, mix: tuple[Do, ...], paths: set[bytes]) -> tuple[Do, bytes, bytes]:
     """Choose the path and the target of a step, and update `paths` as if it succeeded."""
     files = sorted(path for path in paths if path.endswith(NAMES))
     directories = sorted(paths.difference(files))

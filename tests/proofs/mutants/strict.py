@@ -1,0 +1,200 @@
+"""Planted bugs in strict-writes: one for each rule for an object (S01 to S10) and for names (S11 to S20).
+
+Each is found by the simulation's check of linearizability, in a schedule of `tests.support.simulation.schedules`.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from unittest import mock
+
+from tests.proofs.mutants.hunts import Mutant
+from tests.support.simulation.schedules import failures
+from volgraph.graph import ROOT_GFID, Loc
+from volgraph.translators.cluster.afr.strict import names, rules
+from volgraph.translators.cluster.afr.strict.copying import Copier, find
+from volgraph.translators.cluster.afr.strict.holds import Hold
+from volgraph.translators.cluster.afr.strict.names import Names
+from volgraph.translators.cluster.afr.strict.reads import Reader
+from volgraph.translators.cluster.afr.strict.recovery import Recovery
+from volgraph.translators.cluster.afr.strict.rules import Action
+from volgraph.translators.cluster.afr.strict.sweep import Sweeper
+from volgraph.translators.common.parking import CopyState, Request
+
+
+def wrapping(owner, name, wrapper):
+    """Replace a function by `wrapper`, which gets the original as its first argument."""
+
+    def plant():
+        real = getattr(owner, name)
+        return mock.patch.object(owner, name, lambda *args, **options: wrapper(real, *args, **options))
+
+    return plant
+
+
+def returning(owner, name, value=None):
+    return partial(mock.patch.object, owner, name, return_value=value)
+
+
+def by_schedule(schedule):
+    return lambda: next(iter(failures(schedule)), "")
+
+
+def complete(copies):
+    return {replica: copy for replica, copy in copies.items() if not copy.record.partial}
+
+
+def take_without_parent_lock():
+    async def take(copier, replica, directory):
+        hold = copier._hold
+        _, state = await find(hold, replica, Loc(directory))
+        if not state.parked:
+            call = hold.call.with_xdata(Request.FORCE.xdata)
+            await hold.ask(replica, lambda node: node.rmdir(call, Loc(parent=state.parent, name=state.name)))
+
+    no_parent = mock.AsyncMock(return_value=CopyState(parked=True))
+    return mock.patch.multiple(Copier, _take_from_parent=take, _state=no_parent)
+
+
+def store_intent_unsynced(real, hold, records, request):
+    is_for_term = request in map(rules.syncs, Action) and not any(record.intent for record in records.values())
+    return real(hold, records, request if is_for_term else Request.PLAIN)
+
+
+WRITE_ON_A = "abc: write d/x, a>writev, bc<writev"
+MOVE_ON_A = "abc: rename d/x e/x, a>rename, bc<rename"
+UNLINK_OF_CURRENT_COPIES = "bc: write d/x; abc: unlink d/x, a<unlink, bc>unlink"
+TERM_ON_A = "ab: write d/x, b<stamp"
+WRITE_ON_BC_THEN_RECOVER = "bc: write d/x, sync d/x; bc: write d/x, bc<writev; ab: read d/x"
+
+STRICT = (
+    Mutant(
+        "S01",
+        "a transaction continues on a minority",
+        wrapping(rules, "is_majority", lambda real, count, replicas: real(count + 1, replicas)),
+        by_schedule("abc: write d/x, bc<writev; bc: read d/x"),
+    ),
+    Mutant(
+        "S02",
+        "a dirty copy is used without a recovery",
+        wrapping(rules, "is_clean", lambda real, copy: real(copy._replace(dirty=False))),
+        by_schedule(f"{WRITE_ON_A}; ab: read d/x; bc: read d/x"),
+    ),
+    Mutant(
+        "S03",
+        "a change is acknowledged although a holder of the term has missed it",
+        returning(rules, "lacks_holder", False),
+        by_schedule("bc: write d/x; ab: read d/x"),
+    ),
+    Mutant(
+        "S04",
+        "the choice of the source ignores the terms of partial copies",
+        wrapping(rules, "sources", lambda real, copies: real(complete(copies))),
+        by_schedule(
+            "bc: write d/x; bc: write d/x, b>writev, c<writev; bc: read d/x, c>flag; ac: read d/x; abc: read d/x"
+        ),
+    ),
+    Mutant(
+        "S05",
+        "a new term ignores the ballots",
+        wrapping(rules, "next_term", lambda _, copies: 1 + max(copy.record.term for copy in copies.values())),
+        by_schedule(f"{TERM_ON_A}; {WRITE_ON_BC_THEN_RECOVER}"),
+    ),
+    Mutant(
+        "S06",
+        "a sink is overwritten without the partial flag",
+        wrapping(rules, "plan_term", lambda real, *args: [step for step in real(*args) if step.action != Action.FLAG]),
+        by_schedule("abc: rename d/x d/y, a>rename, bc<rename; ab: list d, b>unlink; bc: list d"),
+    ),
+    Mutant(
+        "S07",
+        "a post-op follows a change that was not committed",
+        returning(Hold, "abandon"),
+        by_schedule("abc: write d/x, bc<writev; ab: read d/x; bc: read d/x"),
+    ),
+    Mutant(
+        "S08",
+        "a read without a lock is not confirmed",
+        returning(Reader, "_confirm", True),
+        by_schedule(f"1 ab: read d/x, a~readv; {WRITE_ON_A}; bc: read d/x"),
+    ),
+    Mutant(
+        "S09",
+        "a ballot is not synced",
+        wrapping(rules, "syncs", lambda real, action: Request.PLAIN if action is Action.RESERVE else real(action)),
+        by_schedule(f"{TERM_ON_A}; power b; {WRITE_ON_BC_THEN_RECOVER}"),
+    ),
+    Mutant(
+        "S10",
+        "a replaced disk counts before its copy is stamped",
+        returning(rules, "votes", True),
+        by_schedule("bc: create y; replace b; ab: list /; abc: list /"),
+    ),
+    Mutant(
+        "S11",
+        "rmdir goes to a replica whose copy of the removed directory is stale",
+        wrapping(Names, "_settle_with_victim", lambda real, *args: real(*args[:-1], None)),
+        by_schedule("bc: create e/y; abc: rmdir e, bc<rmdir; ab: list /"),
+    ),
+    Mutant(
+        "S12",
+        "a brick destroys a file with its last name",
+        wrapping(names, "_strict", lambda _, call: call),
+        by_schedule(f"{UNLINK_OF_CURRENT_COPIES}; ab: read d/x"),
+    ),
+    Mutant(
+        "S13",
+        "the sweep destroys a file whose removal is undecided",
+        wrapping(Sweeper, "_removed", lambda _, sweeper: sweeper.parked()),
+        by_schedule(f"{UNLINK_OF_CURRENT_COPIES}; bc: create e/y, unlink e/y; ab: read d/x"),
+    ),
+    Mutant(
+        "S14",
+        "a directory is recovered although no path leads to it",
+        returning(Recovery, "parent_of", ROOT_GFID),
+        by_schedule("abc: rmdir e, a>rmdir, bc<rmdir; bc: create @e/y; ab: list /"),
+    ),
+    Mutant(
+        "S15",
+        "a move stores no intent",
+        returning(names, "Intent"),
+        by_schedule(f"{MOVE_ON_A}; ab: list e; bc: list d"),
+    ),
+    Mutant(
+        "S16",
+        "the old directory of a move does not follow the new one",
+        returning(Recovery, "_correct_old_entry"),
+        by_schedule(f"{MOVE_ON_A}; ab: list e, ab<reserve#2; bc: list d, list e"),
+    ),
+    Mutant(
+        "S17",
+        "a directory moves below stale ancestors",
+        returning(Names, "_ancestors", []),
+        by_schedule(
+            "abc: mkdir d/d, mkdir e/e; bc: rename d/d e/e/d; abc: rename @e/e d/d/e, bc<rename; ab: list e, list d"
+        ),
+    ),
+    Mutant(
+        "S18",
+        "a cycle on a sink is not cut",
+        returning(Copier, "_cut_cycle"),
+        by_schedule(
+            "abc: mkdir d/f, create y; bc: rename d/f e/f, rename d e/f/d; bc: rename y e/f/y, bc<rename; ab: list /"
+        ),
+    ),
+    Mutant(
+        "S19",
+        "a recovery takes a directory from a parent that it has not locked",
+        take_without_parent_lock,
+        by_schedule(
+            "abc: mkdir d/d, mkdir e/e, mkdir d/d/f; bc: rename d/d/f e/e/f; ab: list e/e, a~rmdir;"
+            "1 ac: mkdir d/d/f; 1 ac: list d/d"
+        ),
+    ),
+    Mutant(
+        "S20",
+        "a move and its intent are not synced",
+        wrapping(Hold, "store", store_intent_unsynced),
+        by_schedule("abc: rename d/x e/x; power ac; ab: list e; ac: list d, list e"),
+    ),
+)

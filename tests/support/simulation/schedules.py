@@ -1,0 +1,206 @@
+"""Directed schedules for the simulation of a mirror with strict-writes.
+
+    ab: write d/x, b<writev; power a; bc: read d/x
+
+Lines are separated by `;` and run a few seconds apart. A line has the replicas that the client reaches, its steps,
+and traps. Traps name a request instead of a time, so a schedule does not depend on the number of round trips.
+
+    1 ab: ...           the second client, instead of the first
+    write d/x           a step; `@d/x` reuses the gfids that the client last saw at this path
+    b<writev            the link to b breaks before that request; `writev#2` is the second one
+    b>writev            it breaks after the request, whose reply is lost
+    b~readv             b executes the request after the next line
+    power ab            the bricks lose all that is not synced, and restart
+    replace a           the brick gets an empty disk, which is accepted but not healed
+
+An xattrop that stores a record is called `reserve`, `flag`, `stamp`, `intent` or `clear`. The volume starts with the
+directories d and e and the file d/x. There is no background heal, and the first of several possible sources is chosen.
+"""
+
+import errno
+import random
+import re
+from posixpath import dirname
+
+import anyio
+import attrs
+
+from volgraph.graph import fail
+from volgraph.graph.admin import Membership, find_all
+from volgraph.testing import afr, brick, simulate
+from volgraph.testing.simulation.cluster import Cluster
+from volgraph.testing.simulation.history import violations
+from volgraph.testing.simulation.paths import CONTENTS, MIXES, draw_operation
+from volgraph.testing.simulation.plan import Do, Step
+from volgraph.translators.cluster.afr.strict.rules import Record
+from volgraph.translators.common.parking import RECORD_KEY
+from volgraph.translators.storage.memory import Faults, MemoryStore
+
+LINE_SECONDS = 4.0
+STEP_SECONDS = 0.3
+SETUP = "mkdir d, mkdir e, create d/x, write d/x, sync /, sync d, sync d/x"
+TRAP = re.compile(r"(\w+)([<>~])(\w+)(?:#(\d+))?")
+REQUESTS = {
+    Do.WRITE: ("writev",) * 2,
+    Do.RENAME: ("rename", "rename", "intent", "intent#2", "clear", "clear#2"),
+    Do.LIST: ("link", "rmdir", "clear"),
+    **{do: (do.value,) * 2 for do in (Do.CREATE, Do.MKDIR, Do.LINK, Do.UNLINK, Do.RMDIR)},
+}
+"""The requests at which a step is worth interrupting, apart from those of any recovery."""
+
+
+def strict_mirror(replicas="abc", **options):
+    return afr("mirror", *map(brick, replicas), strict_writes=True, strict_reads=True, **options)
+
+
+@attrs.define
+class Trap:
+    kind: str
+    request: str
+    countdown: int
+
+
+def request_name(store, fop, args):
+    if fop != "xattrop" or RECORD_KEY not in args[3] or args[1].gfid not in store.inodes:
+        return fop
+    old = Record.unpack(store.inodes[args[1].gfid].xattrs.get(RECORD_KEY))
+    new = Record.unpack(bytes(args[3][RECORD_KEY]))
+    if new.term != old.term:
+        return "stamp"
+    if new.intent != old.intent:
+        return "intent" if new.intent else "clear"
+    return "reserve" if new.ballot != old.ballot else "flag" if new.partial else fop
+
+
+class TrappedDisk(Faults):
+    def __init__(self, cluster, host):
+        super().__init__({})
+        self.cluster, self.host, self.trap = cluster, host, None
+
+    def _call(self, name, fop, *args):
+        execute, trap = super()._call, self.trap
+        if trap and trap.request == request_name(self.host.store, name, args):
+            trap.countdown -= 1
+        if not trap or trap.countdown:
+            return execute(name, fop, *args)
+        self.trap = None
+
+        async def late():
+            await anyio.sleep(1.5 * LINE_SECONDS)
+            return await execute(name, fop, *args)
+
+        if trap.kind == "~":
+            return late()
+        self.cluster.disconnect(self.host.name)
+        if trap.kind == ">":
+            execute(name, fop, *args)
+        raise fail(errno.ENOTCONN)
+
+
+class ScheduledCluster(Cluster):
+    lines = ()
+
+    async def start(self):
+        for host in self.hosts.values():
+            host.store.faults = TrappedDisk(self, host)
+        await super().start()
+
+    def disconnect(self, name):
+        self.network.partition(self.active, name)
+        self.network.cut(self.active, name)
+
+    async def suffer(self, faults):
+        happened = await super().suffer(faults)
+        for number, line in enumerate(self.lines, 1):
+            if ":" in line:
+                self._connect(*parse(line))
+            else:
+                what, names = line.split()
+                for name in names:
+                    await {"power": self._lose_power, "replace": self._replace}[what](self.hosts[name])
+            await anyio.sleep_until(number * LINE_SECONDS)
+            for host in self.hosts.values():
+                happened["unused trap"] += host.store.faults.trap is not None
+                host.store.faults.trap = None
+        return happened
+
+    def _connect(self, client, reached, items):
+        self.active = f"client-{client}"
+        for name in self.hosts:
+            if name in reached:
+                self.network.mend(self.active, name)
+            else:
+                self.disconnect(name)
+        for match in filter(None, map(TRAP.fullmatch, items)):
+            for name in match[1]:
+                self.hosts[name].store.faults.trap = Trap(match[2], match[3], int(match[4] or 1))
+
+    async def _lose_power(self, host):
+        self.power_losses.append(anyio.current_time())
+        await host.kill("synced")
+        await self.restart(host.name)
+
+    async def _replace(self, host):
+        await host.kill("all")
+        host.store = MemoryStore(journal=True, faults=host.store.faults)
+        await self.restart(host.name)
+        async with self.client("operator") as graph:
+            await graph.heard_from_all(1)
+            await find_all(graph.nodes, Membership)[graph.top].accept_member(host.name, join=False)
+
+
+def parse(line):
+    """Return the number of the client, the replicas that it reaches, and its steps and traps."""
+    who, items = line.split(":")
+    client, _, reached = who.strip().rpartition(" ")
+    return int(client or 0), reached, [item.strip() for item in items.split(",")]
+
+
+def play(schedule, seed=0):
+    """Return the history of a schedule. The mirror has five replicas if a client reaches d or e."""
+    replicas = "abcde" if re.search("[de]:", schedule) else "abc"
+    lines = [f"{replicas}: {SETUP}", *schedule.split(";")]
+    workload = [[], [], []]
+    for number, line in enumerate(lines):
+        client, _, items = parse(line) if ":" in line else (0, "", [])
+        for position, item in enumerate(item for item in items if not TRAP.fullmatch(item)):
+            do, path, target = [*item.replace("@", "").encode().split(), b"", b""][:3]
+            pause = number * LINE_SECONDS + (2 + position) * STEP_SECONDS - sum(step.pause for step in workload[client])
+            workload[client].append(Step(pause, Do(do.decode()), path, target=target, cached="@" in item))
+    cluster_type = type("ScheduledCluster", (ScheduledCluster,), {"lines": lines})
+    tree = strict_mirror(replicas, self_heal_daemon=False, read_hash_mode=0)
+    return simulate(tree, workload, seed=seed, cluster_type=cluster_type, linearizable=True)
+
+
+def failures(schedule):
+    """Return the violations of a schedule. All its traps must be reached, and its last line must be served."""
+    history = play(schedule)
+    if found := violations(history):
+        return found
+    assert not history.happened["unused trap"], history
+    last = [fop for fop in history.fops if fop.called > len(schedule.split(";")) * LINE_SECONDS]
+    return [f"heal-converges: a majority has refused {fop}" for fop in last if not fop.is_definite]
+
+
+def draw_schedule(seed, replicas="abc"):
+    """Return a random schedule. It has far more interrupted operations and recoveries than a plan with timed faults."""
+    rng = random.Random(seed)
+    mix, disaster = rng.choice(MIXES), rng.choice(("", "", "power", "power", "replace"))
+    paths, lines = {b"", b"d", b"e", b"d/x"}, []
+    for _ in range(14):
+        reached = sorted(rng.sample(replicas, len(replicas) if rng.random() < 0.25 else len(replicas) // 2 + 1))
+        items = []
+        for _ in range(rng.randint(1, 3)):
+            do, path, target = draw_operation(rng, Do.HEAL if rng.random() < 0.05 else rng.choice(mix), mix, paths)
+            items.append(f"{do.value} {rng.choice(('', '@'))}{path.decode()} {target.decode()}".strip())
+            if disaster == "power" and rng.random() < 0.4:
+                items.append(f"sync {(path if do in CONTENTS else dirname(target or path)).decode()}".strip())
+        if rng.random() < 0.5:
+            request = rng.choice(REQUESTS.get(do, ()) * 2 + ("reserve", "stamp", "stamp#2", "flag", "setattr"))
+            victims = rng.sample(reached, rng.choice((1, len(reached))))
+            items += [f"{name}{rng.choice('<>')}{request}" for name in victims]
+        lines.append(f"{''.join(reached)}: {', '.join(items)}")
+        if disaster and rng.random() < 0.2:
+            lines.append(f"{disaster} {''.join(rng.sample(replicas, rng.randint(1, 3) if disaster == 'power' else 1))}")
+            disaster = disaster.removeprefix("replace")  # a second lost disk may hold the last current copy
+    return "; ".join(lines)
