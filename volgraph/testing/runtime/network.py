@@ -124,7 +124,7 @@ class SimNetwork:
     def partition(self, one: str, other: str) -> None:
         """Hold back all bytes and all new connections between two hosts until `mend`."""
         note(f"partition {one} {other}")
-        since = self._apart.setdefault(frozenset((one, other)), anyio.current_time())
+        since = self._apart.setdefault(frozenset((one, other)), now())
         call_later(self._patience, partial(self._give_up, one, other, since))
 
     def partition_matrix(self, reachable: dict[str, Sequence[str]], servers: Sequence[str]) -> None:

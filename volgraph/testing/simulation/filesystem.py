@@ -122,8 +122,7 @@ class _Names:
     def apply(self, fop: FopRecord, state: State) -> Update | None:
         errors = set(self._errors(fop, state))
         if fop.error in DEFINITE:
-            is_missing = fop.error in MISSING and ("ENOENT" in errors or self._uses_unreachable(fop, state))
-            return {} if is_missing or fop.error in errors else None
+            return {} if ("ENOENT" if fop.error in MISSING else fop.error) in errors else None
         if errors:
             return None
         found = state.get(fop.entry)
@@ -177,9 +176,10 @@ class _Names:
         if _listing(state, victim):
             yield "ENOTEMPTY"
 
-    def _uses_unreachable(self, fop: FopRecord, state: State) -> bool:
-        used = {fop.entry[0], fop.target[0], NULL_GFID if fop.do in (Do.CREATE, Do.MKDIR) else fop.gfid}
-        return any(ROOT_GFID not in _ancestry(state, gfid) for gfid in used - {NULL_GFID})
+
+def _uses_unreachable(fop: FopRecord, state: State) -> bool:
+    used = {fop.entry[0], fop.target[0], NULL_GFID if fop.do in (Do.CREATE, Do.MKDIR) else fop.gfid}
+    return any(ROOT_GFID not in _ancestry(state, gfid) for gfid in used - {NULL_GFID})
 
 
 def _listing(state: State, directory: bytes) -> dict[bytes, bytes]:
@@ -265,7 +265,7 @@ class _Search:
         return sorted(ready, key=lambda item: item[1].returned)
 
     def _successors(self, prefix: _Prefix, ready: list[tuple[int, FopRecord]]) -> Iterator[_Prefix]:
-        possible = [(bit, fop, self._model.apply(fop, prefix.state)) for bit, fop in ready]
+        possible = [(bit, fop, self._apply(fop, prefix)) for bit, fop in ready]
         for bit, fop, update in possible:
             only_reads = fop.error or fop.do in (Do.LOOKUP, Do.LIST, Do.READ, Do.STAT)
             if update is not None and (only_reads or (fop.do is Do.SYNC and not self._power_losses)):
@@ -283,6 +283,14 @@ class _Search:
             if change.lost <= deadline and all(prefix.state.get(key) == value for key, value in change.after):
                 state = _updated(prefix.state, dict(change.before))
                 yield prefix._replace(state=state, unsynced=prefix.unsynced - {change})
+
+    def _apply(self, fop: FopRecord, prefix: _Prefix) -> Update | None:
+        """A gfid may be stale if no path leads to it, or none that is certain to have survived a power loss."""
+        if fop.error in MISSING:
+            lost = {key: None for change in prefix.unsynced if change.lost <= fop.returned for key, _ in change.after}
+            if _uses_unreachable(fop, _updated(prefix.state, lost)):
+                return {}
+        return self._model.apply(fop, prefix.state)
 
     def _after(self, prefix: _Prefix, fop: FopRecord, update: Update) -> _Prefix:
         unsynced = prefix.unsynced
