@@ -93,7 +93,7 @@ class TrappedDisk(Faults):
             return late()
         self.cluster.disconnect(self.host.name)
         if trap.kind == ">":
-            execute(name, fop, *args)
+            return execute(name, fop, *args)
         raise fail(errno.ENOTCONN)
 
 
