@@ -24,7 +24,7 @@ from . import rules
 from .copying import Copier, add_placeholders, equal_members, find
 from .holds import Hold, QuorumLost, Seen, abandoning
 from .rules import Action, Intent
-from .transaction import Claim, Holds, Transaction, common_members
+from .transaction import Claim, Holds, Restart, Transaction, common_members
 
 R = TypeVar("R")
 log = logging.getLogger("volgraph.afr")
@@ -185,13 +185,29 @@ class Recovery:
         having = {replica for replica, seen in hold.seen.items() if not (by_name and seen.state.parked)}
         if rules.is_majority(len(having), hold.replicas):
             return
+        parents = {seen.state.parent for seen in hold.seen.values() if seen.state.parked}
         if not hold.seen or rules.is_majority(len(hold.live - self._afr.replicas.resyncing - having), hold.replicas):
+            if by_name and (having or len(hold.live) < hold.replicas):
+                await self._decide_removal(transaction, hold, parents)
             raise fail(errno.ESTALE, hold.gfid)
         if hold.errors and not transaction.failed_before:
             raise hold.lost()
-        parents = {seen.state.parent for seen in hold.seen.values() if seen.state.parked}
         entry = self.hints[hold.gfid].entry
         raise StaleParent(hold.gfid, parents if entry is None else {entry.parent, *parents})
+
+    async def _decide_removal(self, transaction: Transaction, hold: Hold, parents: Collection[Gfid]) -> None:
+        """Settle the directories that a file was taken from. Raise `Restart` if that has restored a name."""
+        transaction.require(parents)
+        for parent in sorted(parents):
+            try:
+                await self.settle(transaction, parent)
+            except OSError as error:
+                if error.errno != errno.ESTALE:
+                    raise
+        for replica in sorted(each for each, seen in hold.seen.items() if seen.state.parked):
+            if (found := await find(hold, replica, hold.loc)) is not None and not found[1].parked:
+                hold.expired = True
+                raise Restart
 
     # --- paths --------------------------------------------------------------------------------------------------------
 
