@@ -101,6 +101,10 @@ def test_the_declared_contract_is_the_only_one_that_the_translator_changes():
     assert result.left_out == names["Scratch"].changed_contracts
 
 
+def test_linearizability_example_passes():
+    exec(block("linearizable=True"), {"__name__": "page"})
+
+
 def test_the_page_lists_every_stage():
     page = (ROOT / "docs/guide/testing-kit.md").read_text()
 

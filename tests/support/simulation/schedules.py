@@ -11,7 +11,7 @@ and traps. Traps name a request instead of a time, so a schedule does not depend
     b>writev            it breaks after the request, whose reply is lost
     b~readv             b executes the request after the next line
     power ab            the bricks lose all that is not synced, and restart
-    replace a           the brick gets an empty disk, which is accepted but not healed
+    replace a           the brick gets an empty disk, which is accepted without any heal
 
 An xattrop that stores a record is called `reserve`, `flag`, `stamp`, `intent` or `clear`. The volume starts with the
 directories d and e and the file d/x. There is no background heal, and the first of several possible sources is chosen.
@@ -20,18 +20,22 @@ directories d and e and the file d/x. There is no background heal, and the first
 import errno
 import random
 import re
+from contextlib import nullcontext
 from posixpath import dirname
+from unittest import mock
 
 import anyio
 import attrs
 
 from volgraph.graph import fail
-from volgraph.graph.admin import Membership, find_all
+from volgraph.graph.healing import HealReport
 from volgraph.testing import afr, brick, simulate
 from volgraph.testing.simulation.cluster import Cluster
 from volgraph.testing.simulation.history import violations
 from volgraph.testing.simulation.paths import CONTENTS, MIXES, draw_operation
 from volgraph.testing.simulation.plan import Do, Step
+from volgraph.translators.cluster.afr.strict.copying import Copier
+from volgraph.translators.cluster.afr.strict.healer import StrictHealer
 from volgraph.translators.cluster.afr.strict.rules import Record
 from volgraph.translators.common.parking import RECORD_KEY
 from volgraph.translators.storage.memory import Faults, MemoryStore
@@ -146,7 +150,8 @@ class ScheduledCluster(Cluster):
         await self.restart(host.name)
         async with self.client("operator") as graph:
             await graph.heard_from_all(1)
-            await find_all(graph.nodes, Membership)[graph.top].accept_member(host.name, join=False)
+            with mock.patch.object(StrictHealer, "run", return_value=HealReport()):
+                await graph.top.accept(host.name)
 
 
 def parse(line):
@@ -169,7 +174,9 @@ def play(schedule, seed=0):
             workload[client].append(Step(pause, Do(do.decode()), path, target=target, cached="@" in item))
     cluster_type = type("ScheduledCluster", (ScheduledCluster,), {"lines": lines})
     tree = strict_mirror(replicas, self_heal_daemon=False, read_hash_mode=0)
-    return simulate(tree, workload, seed=seed, cluster_type=cluster_type, linearizable=True)
+    # The protocol must be safe with any source, so even seeds disable the heuristic that prefers some.
+    with nullcontext() if seed % 2 else mock.patch.object(Copier, "intact", side_effect=frozenset):
+        return simulate(tree, workload, seed=seed, cluster_type=cluster_type, linearizable=True)
 
 
 def failures(schedule):

@@ -1,0 +1,105 @@
+"""A mirror with strict-writes and strict-reads is linearizable in the simulation, and its replicas converge."""
+
+import re
+
+import pytest
+
+from tests.support.cases import soak
+from tests.support.simulation.schedules import draw_schedule, failures, play, strict_mirror
+from volgraph import testing
+from volgraph.graph import Removed, Translator
+from volgraph.testing import afr, brick, draw_outages, draw_path_workload, node, simulate
+from volgraph.testing.simulation.history import failure_report
+from volgraph.testing.simulation.plan import Do, Go, Step
+from volgraph.testing.simulation.simulate import broken
+
+
+def cases(three, five, soaked):
+    """Return the first seeds for three and for five replicas, and further ones for soak."""
+    return [
+        (replicas, seed) if seed < in_ci else soak(replicas, seed)
+        for replicas, in_ci in (("abc", three), ("abcde", five))
+        for seed in range(soaked)
+    ]
+
+
+def test_single_brick_is_linearizable():
+    stats = testing.check_simulation(brick("a"), linearizable=True, examples=15)
+
+    assert stats.acknowledged > 500
+    assert min(stats.faults[fault.value] for fault in (Go.CUT, Go.KILL, Go.CLIENT_KILL)) > 0
+
+
+def test_default_rules_are_not_linearizable():
+    tree = afr("mirror", *map(brick, "abc"), strict_reads=True, self_heal_daemon=False)
+    runs = (simulate(tree, draw_path_workload(n), draw_outages(n, tree), n, linearizable=True) for n in range(14, 99))
+
+    assert any("no-stale-reads" in broken(history) for history in runs)
+
+
+class LosesUnlinks(Translator):
+    async def unlink(self, call, loc, xflags=0):
+        return Removed()
+
+
+def test_failure_is_shrunk_to_a_plan_that_replays():
+    steps = [Step(0.5, Do.MKDIR, b"d"), Step(0.5, Do.CREATE, b"x"), Step(0.5, Do.UNLINK, b"x")]
+    tree = node(LosesUnlinks, strict_mirror())
+
+    with pytest.raises(testing.CheckFailed) as caught:
+        testing.check_simulation(tree, workload=[steps], faults=[], linearizable=True)
+
+    history = eval(re.search(r"^simulate\(.*^\)", str(caught.value), re.DOTALL | re.MULTILINE)[0])
+    assert (history.tree, broken(history)) == (tree, {"no-stale-reads"})
+    assert len(history.workload[0]) < len(steps)
+
+
+def test_steps_on_paths_need_the_linearizable_check():
+    with pytest.raises(ValueError, match="linearizable=True"):
+        simulate(brick("a"), [[Step(0, Do.MKDIR, b"d")]])
+
+
+def test_run_is_reproducible():
+    tree = strict_mirror()
+    plan = tree, [steps[:6] for steps in draw_path_workload(1)], draw_outages(1, tree)[:40]
+
+    assert simulate(*plan, linearizable=True).trace == simulate(*plan, linearizable=True).trace
+
+
+@pytest.mark.parametrize(("replicas", "seed"), cases(8, 3, 300))
+def test_three_clients_under_random_faults(replicas, seed):
+    tree = strict_mirror(replicas, self_heal_daemon=seed % 3 == 0)
+    backend = "trio" if seed % 8 == 7 else "asyncio"
+
+    history = simulate(tree, draw_path_workload(seed), draw_outages(seed, tree), seed, backend, linearizable=True)
+
+    assert not failure_report(history)
+    assert sum(not fop.error for fop in history.fops) > 20
+
+
+@pytest.mark.parametrize(("replicas", "seed"), cases(2, 1, 50))
+def test_rolling_outages_cause_no_refusal(replicas, seed):
+    tree = strict_mirror(replicas, self_heal_daemon=False)
+    faults = draw_outages(seed, tree, interrupt=False)
+
+    history = simulate(tree, draw_path_workload(seed), faults, seed, linearizable=True)
+
+    assert not failure_report(history)
+    assert [str(fop) for fop in history.fops if not fop.is_definite] == []
+
+
+@pytest.mark.parametrize(("replicas", "seed"), cases(8, 2, 500))
+def test_random_schedule_of_interruptions(replicas, seed):
+    schedule = draw_schedule(seed, replicas)
+
+    assert not failure_report(play(schedule, seed)), schedule
+
+
+REGRESSIONS = {
+    "no ESTALE while a removal is undecided": "abc: unlink d/x, a<unlink, bc>unlink; bc: stat @d/x; ab: list d",
+}
+
+
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_schedule(name):
+    assert failures(REGRESSIONS[name]) == []
