@@ -151,7 +151,7 @@ STRICT = (
     Mutant(
         "S14",
         "a directory is recovered although no path leads to it",
-        returning(Recovery, "parent_of", ROOT_GFID),
+        returning(Recovery, "_parent_of", ROOT_GFID),
         by_schedule("abc: rmdir e, a>rmdir, bc<rmdir; bc: create @e/y; ab: list /"),
     ),
     Mutant(
@@ -169,7 +169,7 @@ STRICT = (
     Mutant(
         "S17",
         "a directory moves below stale ancestors",
-        returning(Names, "_ancestors", []),
+        returning(Recovery, "ancestors", []),
         by_schedule(
             "abc: mkdir d/d, mkdir e/e; bc: rename d/d e/e/d; abc: rename @e/e d/d/e, bc<rename; ab: list e, list d"
         ),
