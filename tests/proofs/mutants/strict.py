@@ -64,7 +64,7 @@ def store_intent_unsynced(real, hold, records, request):
 WRITE_ON_A = "abc: write d/x, a>writev, bc<writev"
 MOVE_ON_A = "abc: rename d/x e/x, a>rename, bc<rename"
 UNLINK_OF_CURRENT_COPIES = "bc: write d/x; abc: unlink d/x, a<unlink, bc>unlink"
-TERM_ON_A = "ab: write d/x, b<stamp"
+TERM_ON_A = "ab: write d/x, b<stamp/d/x"
 WRITE_ON_BC_THEN_RECOVER = "bc: write d/x, sync d/x; bc: write d/x, bc<writev; ab: read d/x"
 
 STRICT = (
@@ -152,19 +152,19 @@ STRICT = (
         "S14",
         "a directory is recovered although no path leads to it",
         returning(Recovery, "_parent_of", ROOT_GFID),
-        by_schedule("abc: rmdir e, a>rmdir, bc<rmdir; bc: create @e/y; ab: list /"),
+        by_schedule("abc: rmdir e, create @e/y"),
     ),
     Mutant(
         "S15",
         "a move stores no intent",
         returning(names, "Intent"),
-        by_schedule(f"{MOVE_ON_A}; ab: list e; bc: list d"),
+        by_schedule(f"{MOVE_ON_A}; ab: stat e; bc: list d"),
     ),
     Mutant(
         "S16",
         "the old directory of a move does not follow the new one",
         returning(Recovery, "_correct_old_entry"),
-        by_schedule(f"{MOVE_ON_A}; ab: list e, ab<reserve#2; bc: list d, list e"),
+        by_schedule(f"{MOVE_ON_A}; ab: list e, ab<reserve/d; bc: list d, list e"),
     ),
     Mutant(
         "S17",
@@ -195,6 +195,6 @@ STRICT = (
         "S20",
         "a move and its intent are not synced",
         wrapping(Hold, "store", store_intent_unsynced),
-        by_schedule("abc: rename d/x e/x; power ac; ab: list e; ac: list d, list e"),
+        by_schedule("abc: rename d/x e/x; power ac; ab: stat e; ac: list d, list e"),
     ),
 )

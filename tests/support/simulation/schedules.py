@@ -7,7 +7,7 @@ and traps. Traps name a request instead of a time, so a schedule does not depend
 
     1 ab: ...           the second client, instead of the first
     write d/x           a step; `@d/x` reuses the gfids that the client last saw at this path
-    b<writev            the link to b breaks before that request; `writev#2` is the second one
+    b<writev            the link to b breaks before that request; `writev#2` is the second one, `stamp/d` is on d
     b>writev            it breaks after the request, whose reply is lost
     b~readv             b executes the request after the next line
     power ab            the bricks lose all that is not synced, and restart
@@ -43,7 +43,7 @@ from volgraph.translators.storage.memory import Faults, MemoryStore
 LINE_SECONDS = 4.0
 STEP_SECONDS = 0.3
 SETUP = "mkdir d, mkdir e, create d/x, write d/x, sync /, sync d, sync d/x"
-TRAP = re.compile(r"(\w+)([<>~])(\w+)(?:#(\d+))?")
+TRAP = re.compile(r"(\w+)([<>~])(\w+)(/[\w/]*)?(?:#(\d+))?")
 REQUESTS = {
     Do.WRITE: ("writev",) * 2,
     Do.RENAME: ("rename", "rename", "intent", "intent#2", "clear", "clear#2"),
@@ -61,7 +61,13 @@ def strict_mirror(replicas="abc", **options):
 class Trap:
     kind: str
     request: str
+    path: str | None
     countdown: int
+
+    def matches(self, store, fop, args):
+        if self.request != request_name(store, fop, args):
+            return False
+        return self.path is None or dict(store.walk())[self.path].gfid == args[1].gfid
 
 
 def request_name(store, fop, args):
@@ -83,7 +89,7 @@ class TrappedDisk(Faults):
 
     def _call(self, name, fop, *args):
         execute, trap = super()._call, self.trap
-        if trap and trap.request == request_name(self.host.store, name, args):
+        if trap and trap.matches(self.host.store, name, args):
             trap.countdown -= 1
         if not trap or trap.countdown:
             return execute(name, fop, *args)
@@ -137,7 +143,7 @@ class ScheduledCluster(Cluster):
                 self.disconnect(name)
         for match in filter(None, map(TRAP.fullmatch, items)):
             for name in match[1]:
-                self.hosts[name].store.faults.trap = Trap(match[2], match[3], int(match[4] or 1))
+                self.hosts[name].store.faults.trap = Trap(match[2], match[3], match[4], int(match[5] or 1))
 
     async def _lose_power(self, host):
         self.power_losses.append(anyio.current_time())
