@@ -273,7 +273,7 @@ class Hold:
         """Lock all online replicas. After a conflict they are awaited in the order that all clients use."""
         if busy := await self._lock(self.live, LockCommand.SET):
             later = sorted(replica for replica in self.live if replica >= min(busy))
-            await self._unlock(self._locked.intersection(later))
+            await self._unlock([replica for replica in self._locked if replica > min(busy)])  # also those that failed
             for replica in later:
                 await self._lock(self.live & {replica}, LockCommand.WAIT)
         self.members = set(rules.current(self.copies))
