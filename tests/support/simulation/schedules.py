@@ -34,6 +34,7 @@ from volgraph.testing.simulation.cluster import Cluster
 from volgraph.testing.simulation.history import violations
 from volgraph.testing.simulation.paths import CONTENTS, MIXES, draw_operation
 from volgraph.testing.simulation.plan import Do, Step
+from volgraph.translators.cluster.afr.strict import sweep
 from volgraph.translators.cluster.afr.strict.copying import Copier
 from volgraph.translators.cluster.afr.strict.healer import StrictHealer
 from volgraph.translators.cluster.afr.strict.rules import Record
@@ -167,6 +168,7 @@ def parse(line):
     return int(client or 0), reached, [item.strip() for item in items.split(",")]
 
 
+@mock.patch.object(sweep, "DEGRADED_DELAY_SECONDS", sweep.DELAY_SECONDS)
 def play(schedule, seed=0):
     """Return the history of a schedule. The mirror has five replicas if a client reaches d or e."""
     replicas = "abcde" if re.search("[de]:", schedule) else "abc"
