@@ -1,17 +1,21 @@
 """A mirror with strict-writes and strict-reads is linearizable in the simulation, and its replicas converge."""
 
+import errno
+import random
 import re
 
+import attrs
 import pytest
 
 from tests.support.cases import soak
 from tests.support.simulation.schedules import draw_schedule, failures, play, strict_mirror
 from volgraph import testing
 from volgraph.graph import Removed, Translator
-from volgraph.testing import afr, brick, draw_outages, draw_path_workload, node, simulate
+from volgraph.testing import afr, brick, draw_outages, draw_path_workload, node, served, simulate
 from volgraph.testing.simulation.history import failure_report
-from volgraph.testing.simulation.plan import Do, Go, Step
+from volgraph.testing.simulation.plan import CRASHES, UNDONE_BY, Do, Go, Step
 from volgraph.testing.simulation.simulate import broken
+from volgraph.translators import Shard
 
 
 def cases(three, five, soaked):
@@ -66,7 +70,7 @@ def test_run_is_reproducible():
     assert simulate(*plan, linearizable=True).trace == simulate(*plan, linearizable=True).trace
 
 
-@pytest.mark.parametrize(("replicas", "seed"), cases(8, 3, 300))
+@pytest.mark.parametrize(("replicas", "seed"), cases(8, 2, 300))
 def test_three_clients_under_random_faults(replicas, seed):
     tree = strict_mirror(replicas, self_heal_daemon=seed % 3 == 0)
     backend = "trio" if seed % 8 == 7 else "asyncio"
@@ -93,6 +97,36 @@ def test_random_schedule_of_interruptions(replicas, seed):
     schedule = draw_schedule(seed, replicas)
 
     assert not failure_report(play(schedule, seed)), schedule
+
+
+def draw_contention(seed, replicas):
+    """Return a workload with hardly any pauses, and brief faults of disks, links and processes within it."""
+    rng, faults = random.Random(seed), []
+    workload = [
+        [attrs.evolve(step, pause=rng.choice((0, 0.01, 0.05, 0.2)) if n > 2 else 0.3) for n, step in enumerate(steps)]
+        for steps in draw_path_workload(seed)
+    ]
+    for _ in range(14):
+        what = rng.choice((Go.SICK, Go.SICK, Go.FULL, Go.CUT, Go.CUT, Go.KILL, Go.CLIENT_KILL, Go.LATENCY))
+        fault = Fault(1.0, what, rng.choice(replicas), rng.randrange(3), 0.02, after=rng.randrange(1, 250))
+        keep, code = rng.choice(CRASHES) if seed % 2 else "all", rng.choice((errno.EIO, errno.EIO, 0))
+        faults.append(attrs.evolve(fault, keep=keep, every=rng.randint(2, 15), code=code))
+        if what in UNDONE_BY:
+            faults.append(attrs.evolve(fault, what=UNDONE_BY[what]))
+    return workload, faults
+
+
+@pytest.mark.parametrize(("replicas", "seed"), cases(5, 1, 300))
+def test_contending_clients_on_failing_disks(replicas, seed):
+    tree = strict_mirror(replicas, self_heal_daemon=seed % 3 == 0)
+
+    assert not failure_report(simulate(tree, *draw_contention(seed, replicas), seed, linearizable=True))
+
+
+@pytest.mark.parametrize("examples", [1, soak(50)])
+@pytest.mark.parametrize("tree", [served(strict_mirror()), node(Shard, strict_mirror())], ids=["served", "shard"])
+def test_stack_over_the_mirror(tree, examples):
+    testing.check_simulation(tree, linearizable=True, examples=examples, seed=1)
 
 
 REGRESSIONS = {

@@ -231,7 +231,8 @@ async def _heal_and_read(cluster: Cluster, history: History) -> None:
             await anyio.sleep(HEAL_PAUSE_SECONDS)
         if history.linearizable:
             with anyio.move_on_after(GIVE_UP_SECONDS):
-                await PathWorker(HEALER, graph, history.fops).read_tree()
+                for _ in range(2):  # in a single pass, a failed move that takes effect late would explain both names
+                    await PathWorker(HEALER, graph, history.fops).read_tree()
             return
         worker = Worker(HEALER, graph, history.events)
         for name in NAMES:
