@@ -92,6 +92,7 @@ nav:
       - architecture.md
       - design/replication.md
       - design/healing.md
+      - design/strict-writes.md
       - design/bricks.md
       - design/unify.md
       - design/follow.md

@@ -21,6 +21,7 @@ SCENARIOS = {
     "crossed moves": "RxA RyB BxC; rename R x C x @ab !crash; rename B x A x",
     "inversion": "RxA AxB; rename A x R y @ab; rename R x B x @ab; heal B @abc !crash; heal A | heal B",
     "reuse": "RxA Axf; remove A x @ab; remove R x @ab; sweep @ab; make R x A !crash !cut; read R",
+    "sweep beside a reuse": "RxA Axf; remove A x @ab; remove R x @ab; sweep !pause & sweep @ab & make R x A @ab",
     "late recovery": "RxA RyB AxC; rename A x B x @ab; heal B @bc !stall & rename B x A x",
     "late move": "RxA Ryf; rename R y A x @ab !stall & remove R y | remove A x",
     "sweep beside a recovery": "RxA Ryf; write f 1 @ab; remove R y !crash; sweep !pause & heal R",
