@@ -277,6 +277,8 @@ class Hold:
             for replica in later:
                 await self._lock(self.live & {replica}, LockCommand.WAIT)
         self.members = set(rules.current(self.copies))
+        if self.members != self.live:  # another client may have left out a copy that this one still reads
+            self.afr.replicas.ask_again(self.gfid)
         if self.settled:
             self.size = self.seen[min(self.members)].iatt.size
 
