@@ -1,7 +1,8 @@
 """Transactions: operations on a set of holds, and this client's table of holds.
 
 A transaction takes its holds in gfid order. If it turns out to need another, it leaves all and starts again. It runs
-in a task of the graph, so a cancelled caller never interrupts it.
+in a task of the graph, so a cancelled caller never interrupts an attempt. No attempt begins after the cancellation,
+since it could undo the caller's next change.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias, TypeVar
 
-from volgraph.graph import Gfid, Loc, Outcome, ReplyFuture
+from volgraph.graph import Gfid, Loc, Outcome, ReplyFuture, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, is_outcome_unknown, outcome_unknown
 from volgraph.graph.runtime.futures import all_settled
@@ -199,11 +200,19 @@ class Holds:
         self, claims: Mapping[Gfid, Claim], operation: Callable[[Transaction], Awaitable[R]], read_only: bool = False
     ) -> R:
         """Run an operation in a transaction, again after each `Restart`. The first one ends `read_only`."""
-        work: ReplyFuture[Any] = self._afr.tasks.start(self._run(claims, operation, read_only))
+        is_cancelled = False
+
+        def unless_cancelled(transaction: Transaction) -> Awaitable[R]:
+            if is_cancelled:
+                raise fail(errno.ECANCELED)
+            return operation(transaction)
+
+        work: ReplyFuture[Any] = self._afr.tasks.start(self._run(claims, unless_cancelled, read_only))
         try:
             result: R = await work
         finally:
             if not work.settled:
+                is_cancelled = True
                 self._afr.finishing[over := all_settled([work])] = None
                 over.when_settled(lambda: self._afr.finishing.pop(over))
         return result
