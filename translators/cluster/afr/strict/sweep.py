@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 from collections.abc import Awaitable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import TypeAlias
 
@@ -109,11 +110,15 @@ class Sweeper:
             return {}
         if not (before := await self._nameless(up)):
             return {}
-        copies = [Seen.of(afr, r, e.iatt, e.xdata) for each in before.values() for r, e in each.items() if e.iatt]
+        copies = list[Seen]()
+        for gfid, entries in list(before.items()):
+            copies += (decoded := self._decode(entries))
+            if len(decoded) < len(entries) and not is_complete:  # only an offline replica may still know its ballot
+                del before[gfid]
         if not is_complete:
             await self._recovery.heal_directories(await afr.healer.marked([UNDER_CHANGE]) or ())
             await run_concurrently(self._commit, sorted({seen.state.parent for seen in copies}))
-        if ballot := max(seen.copy.record.ballot for seen in copies):
+        if ballot := max((seen.copy.record.ballot for seen in copies), default=0):
             await self._recovery.run({ROOT_GFID: None}, partial(self._raise_root_term, ballot))
         call, parking = afr.replicas.own_call(), Fd(PARKING_GFID, is_dir=True)
         for outcome in (await ask_each(afr, up, lambda each: afr.children[each].fsyncdir(call, parking))).values():
@@ -123,6 +128,15 @@ class Sweeper:
         if generation != afr.replicas.generation:
             raise OSError(errno.EAGAIN, "a replica came or went")
         return {gfid: entries for gfid, entries in after.items() if _state(entries) == _state(before.get(gfid, {}))}
+
+    def _decode(self, entries: Mapping[int, Entry]) -> list[Seen]:
+        """Return the parked copies of one object, except those with a malformed record."""
+        copies = []
+        for replica, entry in entries.items():
+            if entry.iatt is not None:
+                with suppress(OSError):
+                    copies.append(Seen.of(self._afr, replica, entry.iatt, entry.xdata))
+        return copies
 
     async def _nameless(self, replicas: frozenset[int]) -> Parked:
         """Return the objects that are parked or absent on each of these replicas."""
