@@ -36,6 +36,7 @@ from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.xdata import SETTLE_KEY
 
 from ..changelog import without_own
+from ..locks.open_fds import ANONYMOUS
 from ..read.fast_path import alike
 from ..read.inspection import ABSENT, nothing_is_pending
 from ..replica_set import ReplicaSet
@@ -57,15 +58,31 @@ ENTRY_BYTES = 64
 
 @define(eq=False)
 class Listing:
-    """One pass over an open directory. Offsets are those of one replica."""
+    """One pass over an open directory. Offsets are those of one replica, and last only while it has the fd open."""
 
     replica: int | None = None
+    epoch: int | None = None
+    """The membership epoch in which the offsets are valid, if any."""
     names: dict[int, bytes] = field(factory=dict)
     """The names that were returned, by offset."""
-    rest: list[Entry] | None = None
-    """After a change of replica: those entries, followed by the others with new offsets."""
+    snapshot: list[Entry] | None = None
+    """Once the offsets are invalid: those entries, followed by the others with new offsets."""
     positions: dict[int, int] = field(factory=dict)
-    """The position in `rest` that follows each offset."""
+    """The position in `snapshot` that follows each offset."""
+
+    def continue_with(self, entries: Collection[Entry]) -> None:
+        """Serve the remaining pages from a complete listing."""
+        returned, first_free = set(self.names.values()), max(self.names, default=0) + 1
+        others = [entry for entry in entries if entry.name not in returned]
+        self.snapshot = [Entry(name, offset) for offset, name in self.names.items()]
+        self.snapshot += [attrs.evolve(entry, offset=offset) for offset, entry in enumerate(others, first_free)]
+        self.positions = {entry.offset: position for position, entry in enumerate(self.snapshot, 1)}
+
+    def page(self, size: int, offset: int) -> Entries:
+        assert self.snapshot is not None
+        start = self.positions.get(offset, 0)
+        end = start + max(1, size // ENTRY_BYTES)
+        return Entries(self.snapshot[start:end], end >= len(self.snapshot))
 
 
 class Reader:
@@ -312,29 +329,22 @@ class Reader:
         listing: Listing = fd.slots[self]
         asking = inspecting(afr, call)
 
-        async def ask(replica: int) -> tuple[int, Entries]:
-            node = afr.children[replica]
-            if listing.replica not in (None, replica):
-                return replica, Entries(await entries_of(node, afr.replicas.own_call(), fd.gfid), end=True)
+        async def ask(replica: int) -> tuple[int, int | None, Entries] | list[Entry]:
+            node, epoch = afr.children[replica], afr.replicas.generation
+            if listing.replica is not None and (listing.replica, listing.epoch) != (replica, epoch):
+                return await entries_of(node, afr.replicas.own_call(), fd.gfid)
+            is_open = replica not in fd.slots.get(afr, ANONYMOUS).missing
             page = node.readdirp(asking, fd, size, offset) if attributes else node.readdir(call, fd, size, offset)
-            return replica, await page
+            return replica, epoch if is_open else None, await page
 
-        if listing.rest is None:
-            replica, page = await self.read(fd, ask, prefer=listing.replica)
-            if listing.replica in (None, replica):
-                listing.replica = replica
+        if listing.snapshot is None:
+            reply = await self.read(fd, ask, prefer=listing.replica)
+            if isinstance(reply, tuple):
+                listing.replica, listing.epoch, page = reply
                 listing.names.update((entry.offset, entry.name) for entry in page.entries)
-                return await self._with_current_attributes(asking, replica, page) if attributes else page
-            returned = set(listing.names.values())
-            others = [entry for entry in page.entries if entry.name not in returned]
-            listing.rest = [Entry(name, at) for at, name in listing.names.items()]
-            listing.rest += [
-                attrs.evolve(each, offset=at) for at, each in enumerate(others, max(listing.names, default=0) + 1)
-            ]
-            listing.positions = {entry.offset: position for position, entry in enumerate(listing.rest, 1)}
-        start = listing.positions.get(offset, 0)
-        end = start + max(1, size // ENTRY_BYTES)
-        return Entries(listing.rest[start:end], end >= len(listing.rest))
+                return await self._with_current_attributes(asking, listing.replica, page) if attributes else page
+            listing.continue_with(reply)
+        return listing.page(size, offset)
 
     async def _with_current_attributes(self, call: Call, replica: int, page: Entries) -> Entries:
         """Keep the attributes of a page if no replica is known to have missed anything, or else ask all replicas.
