@@ -146,16 +146,25 @@ class Copier:
             self._images[replica] = Image(found.iatt, own_xattrs(hold.afr.replicas.keys, xdata), entries, is_edited)
         return self._images[replica]
 
-    async def follow_majority(self, candidates: Collection[int]) -> None:
-        """Prefer a source that most candidates equal, so that an interruption leaves the fewest partial copies."""
-        preferred = self.source
-        for source in sorted(candidates, key=lambda each: (each != preferred, each)):
+    async def choose_among_dirty(self, candidates: Collection[int]) -> None:
+        """Prefer a source that most candidates equal, so that an interruption leaves the fewest partial copies.
+
+        Otherwise take the smallest file, which also fits on disks that have filled up during a write. After a power
+        loss, that would be the copy which has lost most.
+        """
+        order = sorted(candidates, key=lambda each: (each != self.source, each))
+        for source in order:
             self.source = source
             with suppress(QuorumLost):
-                equal = [each == self.source or await self.is_equal(each) for each in sorted(candidates)]
-                if rules.is_majority(sum(equal), len(candidates)):
+                equal = [each == source or await self.is_equal(each) for each in order]
+                if rules.is_majority(sum(equal), len(order)):
                     return
-        self.source = preferred
+        files = {
+            replica: (image.iatt.size, image.iatt.blocks)
+            for replica, copy in self._hold.copies.items()
+            if (image := self._images.get(replica)) and image.iatt.is_file and not copy.unverified
+        }
+        self.source = min((each for each in order if each in files), key=files.__getitem__, default=order[0])
 
     async def is_equal(self, replica: int) -> bool:
         if (pair := frozenset((self.source, replica))) not in self._equal:

@@ -312,8 +312,8 @@ class Recovery:
         intact = await copier.intact(sources & hold.members or sources)
         if intact and copier.source not in intact:
             copier.source = min(intact.difference(transaction.failed_before) or intact)
-        if not hold.members and len(candidates := intact.difference(transaction.failed_before)) > 2:
-            await copier.follow_majority(candidates)
+        if not hold.members and len(candidates := intact.difference(transaction.failed_before)) > 1:
+            await copier.choose_among_dirty(candidates)
         if intent is not None and hold.gfid == intent.old_parent:
             await self._correct_old_entry(transaction, copier, intent)
         trusted = hold.members & intact if copier.source in hold.members & intact else {copier.source}
