@@ -11,7 +11,7 @@ from tests.support.cases import soak
 from tests.support.simulation.schedules import draw_schedule, failures, play, strict_mirror
 from volgraph import testing
 from volgraph.graph import Removed, Translator
-from volgraph.testing import afr, brick, draw_outages, draw_path_workload, node, served, simulate
+from volgraph.testing import Fault, afr, brick, draw_outages, draw_path_workload, node, served, simulate
 from volgraph.testing.simulation.history import failure_report
 from volgraph.testing.simulation.plan import CRASHES, UNDONE_BY, Do, Go, Step
 from volgraph.testing.simulation.simulate import broken
