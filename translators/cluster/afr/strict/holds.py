@@ -313,12 +313,12 @@ class Hold:
         unlock: Step = "inodelk", (call, DOMAIN, self.loc, LockCommand.SET, Flock(LockType.UNLOCK, owner=call.lk_owner))
         steps = {replica: [*self._post_op(call, replica), unlock] for replica in replicas}
         for replica in replicas:
-            self._locked.remove(replica)
             self.members.discard(replica)
             self.seen.pop(replica, None)
         outcomes = await ask_each(afr, replicas, lambda each: _chain(afr.children[each], steps[each]))
         if skipped := [each for each in replicas if len(outcomes[each].value or ()) < len(steps[each])]:
             await ask_each(afr, skipped, lambda each: _chain(afr.children[each], [unlock]))
+        self._locked.difference_update(replicas)
 
     def _post_op(self, call: Call, replica: int) -> list[Step]:
         """Clear the dirty flag. The pending counters name the replicas outside the term, for the heal index only."""

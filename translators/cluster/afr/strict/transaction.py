@@ -300,18 +300,34 @@ class Holds:
     def _close(self, gfid: Gfid) -> ReplyFuture[None]:
         """Release a hold after the transactions that are already queued."""
         queue = self._queues[gfid]
-        if queue.closing is None:
-            queue.closing = self._afr.tasks.start(self._release(gfid, queue, self._enqueue(gfid, None)))
-        return queue.closing
+        if (closing := queue.closing) is None:
+            closing = queue.closing = ReplyFuture()
+            self._start_release(gfid, self._enqueue(gfid, None), closing)
+        return closing
 
-    async def _release(self, gfid: Gfid, queue: Queue, ticket: Ticket) -> None:
-        try:
+    def _start_release(self, gfid: Gfid, ticket: Ticket, closing: ReplyFuture[None]) -> None:
+        """Release a hold in a task, and in another if an asyncio application cancels that one with all its tasks."""
+        queue, tasks = self._queues[gfid], self._afr.tasks
+
+        async def release() -> None:
             await ticket.granted
             if queue.hold is not None:
                 await queue.hold.release()
-        finally:
+
+        def finish() -> None:
+            try:
+                work.result()
+            except OSError:  # the task was cancelled; `Hold.release` ignores the errors of replicas
+                if not tasks.closed:
+                    self._start_release(gfid, ticket, closing)
+                    return
+            except Exception as bug:
+                tasks.surface(bug)
             queue.hold, queue.closing, queue.renewals = None, None, 0
             self._dequeue(gfid, ticket)
+            closing.resolve(None)
+
+        (work := tasks.start(release())).when_settled(finish)
 
     async def _release_idle(self) -> None:
         while self._queues:
@@ -347,17 +363,17 @@ class Holds:
             await self._close(gfid)
 
     def close_all_soon(self) -> None:
-        for gfid in self._queues:
+        for gfid in list(self._queues):
             self._close(gfid)
 
     async def close_all(self) -> None:
-        await all_settled([self._close(gfid) for gfid in self._queues])
+        await all_settled([self._close(gfid) for gfid in list(self._queues)])
 
     def contended(self, gfid: Gfid, is_dir: bool) -> None:
         self.close_soon(gfid)
 
     def child_state_changed(self, child: int) -> None:
-        for gfid, queue in self._queues.items():
+        for gfid, queue in list(self._queues.items()):
             if queue.hold is not None:
                 queue.hold.drop(child)
                 self.expire(gfid)
