@@ -159,6 +159,12 @@ BALLOT_IS_LOST = (
     "X writes; X write b; X write c; X syncs; X fdatasync b; X fdatasync c; X dies; X locks a; X locks b; "
     "X recovers from a; X reserve a; X reserve b; X stamp a; X flag b; X half-overwrite b; X overwrite b; X stamp b"
 )
+FLAG_IS_LOST = (
+    "born on ab of ab; X locks a; X locks b; X uses ab; X writes; X write a; X dies; X locks a; X locks b; "
+    "X recovers from b; X reserve a; X reserve b; X stamp b; X flag a; X half-overwrite a; X dies; a loses power; "
+    "X locks a; X locks c; X recovers from a; X reserve a; X reserve c; X stamp a; X flag c; X half-overwrite c; "
+    "X overwrite c; X stamp c"
+)
 TWO_REPLACEMENTS_DURING_A_LOOKUP = (
     "born on abc of abc; X locks a; X locks b; X uses ab; X begins a term; X reserve a; X reserve b; X stamp a; "
     "X stamp b; X writes; X write a; X write b; X dies; a is replaced; R asks a; R asks c; X locks a; X locks b; "
@@ -216,7 +222,7 @@ CLAUSES = {
         "the ballot is synced", POWER, schedule=BALLOT_IS_LOST, syncs=syncs_without(Action.RESERVE, Request.SYNC_AFTER)
     ),
     "sync-flag": Clause(
-        "the partial flag is synced", POWER, one_power_loss, syncs=syncs_without(Action.FLAG, Request.SYNC_AFTER)
+        "the partial flag is synced", POWER, schedule=FLAG_IS_LOST, syncs=syncs_without(Action.FLAG, Request.SYNC_AFTER)
     ),
     "sync-data": Clause(
         "contents are synced before a stamp",
