@@ -265,6 +265,8 @@ class Model:
             if writer.links[source].locked:  # otherwise it cannot be read
                 value = state.disks[source].data
                 sinks = [at for at, copy in copies.items() if copy.record.partial or state.disks[at].data != value]
+                if sinks and left_out and self.without != "stale-first":
+                    continue
                 for after in self.begin_term(state, who, writer._replace(value=value), sinks):
                     yield f"recovers from {REPLICAS[source]}", after
 

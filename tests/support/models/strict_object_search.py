@@ -200,6 +200,7 @@ CLAUSES = {
         allows=None,
         plan_term=lambda copies, sinks: plan_term(dict.fromkeys(copies, rules.Copy()), sinks),
     ),
+    "stale-first": Clause("a recovery that overwrites a copy leaves no stale one out"),
     "stay-dirty": Clause("a stamped copy is dirty until the post-op"),
     "withdraw-own": Clause("a withdrawal leaves the dirty flags of other holds"),
     "withdraw-unchanged": Clause("a pre-op is withdrawn only where nothing was stored", allows=None),

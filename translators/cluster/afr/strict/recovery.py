@@ -301,7 +301,7 @@ class Recovery:
         everywhere: bool,
         chosen: int | None,
     ) -> Healed:
-        """Begin a term with equal copies. Unless `everywhere`, stale ones are left out if a majority remains."""
+        """Begin a term with equal copies. Unless `everywhere`, stale ones are left out if a majority is equal."""
         sources = rules.sources(hold.copies)
         is_enough = not everywhere and not transaction.failed_before and rules.is_majority(len(sources), hold.replicas)
         if hold.is_dir and not is_enough:
@@ -323,6 +323,8 @@ class Recovery:
                 is_complete = replica in hold.seen and not hold.seen[replica].copy.record.partial
                 (equal if is_complete and await copier.is_equal(replica) else sinks).add(replica)
             hold.node(copier.source)
+        if sinks and is_enough and hold.live - participants:  # a partial and a stale copy could not serve together
+            return await self._equalize(transaction, hold, intent, True, chosen)
         if not sinks and hold.members == participants:
             return Healed()
 

@@ -116,3 +116,29 @@ def test_interrupted_heal_spoils_at_most_one_copy(seed):
             assert await m.vol.read_bytes("/f") in (b"0000", b"11111")
 
     run(main, seed=seed)
+
+
+@pytest.mark.parametrize("majority", ["ac", "bc"])
+def test_recovery_fills_stale_copy_before_it_overwrites_a_newer_one(majority):
+    async def main():
+        async with mirror() as m:
+            await m.reach("ab", "b", "writev")
+            with pytest.raises(OSError):
+                await m.write(b"11111")
+            await m.reach("abc")
+
+            def lose_all_links(moment):
+                if moment.fop != "ftruncate":
+                    return OK
+                for disk in m.disks.values():
+                    disk.go_down()
+                return REQUEST_LOST
+
+            for name in "ab":
+                m.disks[name].watch(lose_all_links)
+            with pytest.raises(OSError):
+                await m.vol.read_bytes("/f")
+            await m.reach(majority)
+            assert await m.vol.read_bytes("/f") in (b"0000", b"11111")
+
+    run(main, seed=0)
