@@ -77,12 +77,18 @@ class Seen:
     xdata: Xdata
     withdraw: int = 0
     """The amount that the post-op subtracts from the dirty flag."""
+    damage: OSError | None = None
+    """Why the record is unreadable. The copy has forgotten its terms, and counts like one on a replaced disk."""
 
     @classmethod
     def of(cls, afr: ReplicaSet, replica: int, iatt: Iatt, xdata: Xdata | None, own_count: int = 0) -> Seen:
-        """Decode the reply to a call from `inspecting`. Raise EBADMSG or EPROTO if it is malformed."""
+        """Decode the reply to a call from `inspecting`. Raise EPROTO if it is malformed."""
         xdata = xdata or {}
-        state, record = CopyState.unpack(xdata.get(STRICT_KEY)), Record.unpack(xdata.get(RECORD_KEY))
+        state = CopyState.unpack(xdata.get(STRICT_KEY))
+        try:
+            record = Record.unpack(xdata.get(RECORD_KEY))
+        except OSError as error:
+            return cls(Copy(rules.PLACEHOLDER, dirty=True, replaced=True), iatt, state, xdata, damage=error)
         dirty = unpacked(xdata.get(DIRTY_KEY))[Kind.DATA] > own_count
         copy = Copy(record, dirty, state.unverified, replica in afr.replicas.resyncing)
         return cls(copy, iatt, state, xdata, own_count)
@@ -101,7 +107,9 @@ def seen_in(afr: ReplicaSet, outcomes: Outcomes, gfid: Gfid) -> dict[int, Seen]:
         reply: LookedUp | None = outcome.value
         if reply is not None and reply.iatt.gfid == gfid:
             try:
-                found[replica] = Seen.of(afr, replica, reply.iatt, reply.xdata)
+                if (seen := Seen.of(afr, replica, reply.iatt, reply.xdata)).damage:
+                    raise seen.damage
+                found[replica] = seen
             except OSError as error:
                 outcome.value, outcome.error = None, error
     return found
@@ -254,6 +262,7 @@ class Hold:
 
         for replica in await self.round(records, send):
             self.seen[replica].copy = self.seen[replica].copy._replace(record=records[replica])
+            self.seen[replica].damage = None
 
     async def file_size(self) -> int:
         if self.size is None:
@@ -276,6 +285,10 @@ class Hold:
             await self._unlock([replica for replica in self._locked if replica > min(busy)])  # also those that failed
             for replica in later:
                 await self._lock(self.live & {replica}, LockCommand.WAIT)
+        damaged = {replica: seen.damage for replica, seen in self.seen.items() if seen.damage}
+        if damaged and not rules.is_majority(sum(map(rules.votes, self.copies.values())), self.replicas):
+            for replica, error in damaged.items():  # they may be the only copies of the newest term
+                self.drop(replica, error)
         self.members = set(rules.current(self.copies))
         if self.members != self.live:  # another client may have left out a copy that this one still reads
             self.afr.replicas.ask_again(self.gfid)
@@ -336,8 +349,11 @@ class Hold:
     # --- terms --------------------------------------------------------------------------------------------------------
 
     async def run_step(self, step: rules.Step, stamp: Record) -> None:
-        """Store the record of one step of `rules.plan_term`."""
-        records = {each: self.seen[each].copy.record for each in step.replicas & self.live}
+        """Store the record of one step of `rules.plan_term`. A damaged one stays until the stamp, lest it vote."""
+        replicas = [
+            each for each in step.replicas & self.live if step.action is Action.STAMP or not self.seen[each].damage
+        ]
+        records = {each: self.seen[each].copy.record for each in replicas}
         after = {each: rules.record_after(step.action, record, stamp) for each, record in records.items()}
         await self.store(after, rules.syncs(step.action))
 

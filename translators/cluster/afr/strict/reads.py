@@ -248,10 +248,10 @@ class Reader:
                 continue
             if named.errno == errno.ENODATA:  # it was added out of band, and is not part of the volume
                 raise fail(errno.ENOENT, loc.name)
-            gfid = named.reply.iatt.gfid
+            gfid, parent = named.reply.iatt.gfid, named.reply.postparent
             self._recovery.hints[gfid].entry = entry
             if (found := await self._attributes(asking, gfid, outcomes, since)) is not None:
-                found.postparent = named.reply.postparent
+                found.postparent = parent
                 return found
         raise fail(errno.ESTALE, loc.name)
 
