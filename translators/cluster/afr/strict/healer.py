@@ -35,7 +35,7 @@ from ..report import replica_errors
 from ..scan import GfidLocator, drop_from_indices, unverified, walk
 from . import rules
 from .conflicts import choose_source
-from .recovery import CopiesDiffer, Healed, OnlyPartialCopies
+from .recovery import CopiesDiffer, Healed, OnlyPartialCopies, levels
 from .survey import Need, Survey, names, survey
 
 if TYPE_CHECKING:
@@ -269,6 +269,7 @@ class HealRun:
     """The objects for which a comparison has left a `Need.DECISION`."""
     progress: HealProgress = field(init=False)
     _queued: set[Gfid] = field(init=False, factory=set)
+    _removed: set[Gfid] = field(init=False, factory=set)
     _afr: ReplicaSet = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -283,10 +284,11 @@ class HealRun:
         """Heal objects and the placeholders that this creates. Directories go first, as only they add copies."""
         files = set[Gfid]()
         while gfids:
-            directories = set[Gfid]()
+            directories = dict[Gfid, frozenset[Gfid]]()
             await run_concurrently(partial(self._enqueue, directories, files, are_indexed), sorted(gfids))
-            gfids = await self._recover_all(directories)
+            gfids = [created for level in levels(directories) for created in await self._recover_all(level)]
         await self._recover_all(files)
+        self._removed.clear()
 
     async def scrub(self, gfids: set[Gfid]) -> None:
         """Compare objects, starting where an interrupted scrub has stopped."""
@@ -315,12 +317,17 @@ class HealRun:
     def _must_compare(self, gfid: Gfid) -> bool:
         return (self.verify or gfid in self.suspects) and gfid not in self.compared
 
-    async def _enqueue(self, directories: set[Gfid], files: set[Gfid], is_indexed: bool, gfid: Gfid) -> None:
+    async def _enqueue(
+        self, directories: dict[Gfid, frozenset[Gfid]], files: set[Gfid], is_indexed: bool, gfid: Gfid
+    ) -> None:
         found = await survey(self._afr, gfid)
         is_due = found.need in (Need.RECOVERY, Need.SOURCE) or (found.need is Need.IN_USE and self.is_requested)
         is_due |= self._must_compare(gfid) and found.need is not Need.REMOVED
         if is_due and found.size <= self.size_max:
-            (directories if found.is_dir else files).add(gfid)
+            if found.is_dir:
+                directories[gfid] = found.parents
+            else:
+                files.add(gfid)
             self._queued.add(gfid)
             return
         self._queued.discard(gfid)
@@ -332,7 +339,7 @@ class HealRun:
         elif is_indexed and (found.need is Need.NOTHING or not found.copies):
             await drop_from_indices(self._afr, gfid, exists=bool(found.copies))
 
-    async def _recover_all(self, gfids: set[Gfid]) -> list[Gfid]:
+    async def _recover_all(self, gfids: Collection[Gfid]) -> list[Gfid]:
         """Recover objects concurrently, and return the new placeholders. No lock is held while the throttle pauses."""
         order, created = sorted(gfids), list[Gfid]()
         step = GROUP_MAX if self.pace.rate == math.inf else 1
@@ -359,7 +366,9 @@ class HealRun:
             self.left[gfid] = before.undecided().as_item(afr)
             return ()
         except OSError as error:
-            if error.errno != errno.ESTALE:
+            if error.errno == errno.ESTALE:
+                self._removed.add(gfid)
+            else:
                 self.left[gfid] = _failed((await survey(afr, gfid)).as_item(afr), error)
             return ()
         self.pace.account_bytes(max(before.size, OBJECT_BYTES))
@@ -374,7 +383,7 @@ class HealRun:
     async def _heal(self, gfid: Gfid, verify: bool, resolution: Resolution | None) -> Healed:
         recovery = self.healer.mirror.recovery
         try:
-            return await recovery.heal(gfid, verify)
+            return await recovery.heal(gfid, verify, removed=self._removed)
         except (OnlyPartialCopies, CopiesDiffer) as error:
             found = await survey(self._afr, gfid)
             if isinstance(error, OnlyPartialCopies) and (error.gfid != gfid or found.need is not Need.SOURCE):

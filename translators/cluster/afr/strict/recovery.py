@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
@@ -86,6 +86,15 @@ def is_named(seen: Mapping[int, Seen], replicas: int) -> bool:
     return rules.is_majority(sum(not each.state.parked for each in seen.values()), replicas)
 
 
+def levels(parents: Mapping[Gfid, Collection[Gfid]]) -> Iterator[list[Gfid]]:
+    """Group directories by depth, so that none has to lock all its ancestors. Stale parents may form cycles."""
+    left = set(parents)
+    while left:
+        level = sorted([gfid for gfid in left if left.isdisjoint(parents[gfid])] or left)
+        left.difference_update(level)
+        yield level
+
+
 class Recovery:
     def __init__(self, afr: ReplicaSet, holds: Holds) -> None:
         self._afr, self._holds = afr, holds
@@ -111,24 +120,44 @@ class Recovery:
         waiting = sorted(await self._indexed() if gfids is None else gfids)
         created: list[Gfid] = []
 
-        async def heal(gfid: Gfid) -> None:
-            if any(seen.iatt.is_dir for seen in (await self._holds.inspect(gfid)).values()):
-                try:
-                    created.extend((await self.heal(gfid)).created)
-                except OSError as error:
-                    if error.errno != errno.ESTALE:
-                        raise
+        async def heal(gfid: Gfid, removed: Collection[Gfid]) -> None:
+            created.extend((await self.heal(gfid, removed=removed)).created)
 
         while waiting:
-            await run_concurrently(heal, waiting)
+            await self.top_down(waiting, heal)
             waiting, created = created if gfids is None else [], []
+
+    async def top_down(
+        self, gfids: Collection[Gfid], visit: Callable[[Gfid, Collection[Gfid]], Awaitable[None]]
+    ) -> None:
+        """Visit all but the files, parents first. `visit` also gets the directories for which it has raised ESTALE."""
+        parents, removed = dict[Gfid, set[Gfid]](), set[Gfid]()
+
+        async def inspect(gfid: Gfid) -> None:
+            copies = (await self._holds.inspect(gfid)).values()
+            if all(seen.iatt.is_dir for seen in copies):
+                parents[gfid] = {seen.state.parent for seen in copies}
+
+        async def attempt(gfid: Gfid) -> None:
+            try:
+                await visit(gfid, removed)
+            except OSError as error:
+                if error.errno != errno.ESTALE:
+                    raise
+                removed.add(gfid)
+
+        await run_concurrently(inspect, sorted(gfids))
+        for level in levels(parents):
+            await run_concurrently(attempt, level)
 
     async def _indexed(self) -> set[Gfid]:
         afr = self._afr
         found = await afr.healer.marked(INDICES) or set()
         return found.union(*[await unverified(afr, each) for each in sorted(afr.replicas.up & afr.unclean.children)])
 
-    async def heal(self, gfid: Gfid, verify: bool = False, chosen: int | None = None) -> Healed:
+    async def heal(
+        self, gfid: Gfid, verify: bool = False, chosen: int | None = None, removed: Collection[Gfid] = ()
+    ) -> Healed:
         """Bring all online copies of an object into one term. Raise ESTALE if it has been removed.
 
         `verify` also compares clean copies. `chosen` is the source in case of `OnlyPartialCopies` or `CopiesDiffer`.
@@ -136,7 +165,7 @@ class Recovery:
 
         async def operation(transaction: Transaction) -> Healed:
             hold, healed = transaction[gfid], Healed()
-            hold.expired = True
+            hold.expired, transaction.removed = True, removed
             kind = max((seen.iatt.kind for seen in hold.seen.values()), default=0)
             with suppress(StaleParent):
                 await self._require_existing(transaction, hold, by_name=False)
@@ -252,6 +281,7 @@ class Recovery:
                 parent = transaction[state.parent]
                 if parent.settled and replica in parent.members and not state.parked:
                     return parent.gfid
+            excluded.update(gfid for gfid in parents if gfid in transaction.removed)
             unsettled = sorted(gfid for gfid in parents - excluded if not transaction[gfid].settled)
             if not unsettled:
                 if not rules.is_majority(

@@ -44,6 +44,7 @@ class Survey:
     iatts: Mapping[int, Iatt]
     stale: frozenset[int] = frozenset()
     """The replicas, online or not, that are known to have missed something."""
+    parents: frozenset[Gfid] = frozenset()
 
     @property
     def is_dir(self) -> bool:
@@ -114,4 +115,4 @@ async def survey(afr: ReplicaSet, gfid: Gfid) -> Survey:
         need = Need.RECOVERY
     else:
         need, stale = Need.IN_USE if in_use else Need.NOTHING, stale - online
-    return Survey(gfid, need, copies, iatts, stale)
+    return Survey(gfid, need, copies, iatts, stale, frozenset(each.state.parent for each in seen.values()))

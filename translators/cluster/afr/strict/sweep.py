@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import logging
 from collections.abc import Awaitable, Collection, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import TypeAlias
 
@@ -110,15 +109,13 @@ class Sweeper:
             return {}
         if not (before := await self._nameless(up)):
             return {}
-        copies = list[Seen]()
-        for gfid, entries in list(before.items()):
-            copies += (decoded := self._decode(entries))
-            if len(decoded) < len(entries) and not is_complete:  # only an offline replica may still know its ballot
-                del before[gfid]
+        copies = [Seen.of(afr, r, e.iatt, e.xdata) for each in before.values() for r, e in each.items() if e.iatt]
         if not is_complete:
+            for gfid in {seen.iatt.gfid for seen in copies if seen.damage}:
+                del before[gfid]  # only an offline replica may still know its ballot
             await self._recovery.heal_directories(await afr.healer.marked([UNDER_CHANGE]) or ())
-            await run_concurrently(self._commit, sorted({seen.state.parent for seen in copies}))
-        if ballot := max((seen.copy.record.ballot for seen in copies), default=0):
+            await self._recovery.top_down({seen.state.parent for seen in copies}, self._commit)
+        if ballot := max(seen.copy.record.ballot for seen in copies):
             await self._recovery.run({ROOT_GFID: None}, partial(self._raise_root_term, ballot))
         call, parking = afr.replicas.own_call(), Fd(PARKING_GFID, is_dir=True)
         for outcome in (await ask_each(afr, up, lambda each: afr.children[each].fsyncdir(call, parking))).values():
@@ -128,15 +125,6 @@ class Sweeper:
         if generation != afr.replicas.generation:
             raise OSError(errno.EAGAIN, "a replica came or went")
         return {gfid: entries for gfid, entries in after.items() if _state(entries) == _state(before.get(gfid, {}))}
-
-    def _decode(self, entries: Mapping[int, Entry]) -> list[Seen]:
-        """Return the parked copies of one object, except those with a malformed record."""
-        copies = []
-        for replica, entry in entries.items():
-            if entry.iatt is not None:
-                with suppress(OSError):
-                    copies.append(Seen.of(self._afr, replica, entry.iatt, entry.xdata))
-        return copies
 
     async def _nameless(self, replicas: frozenset[int]) -> Parked:
         """Return the objects that are parked or absent on each of these replicas."""
@@ -151,17 +139,14 @@ class Sweeper:
         await run_concurrently(check, [gfid for gfid, entries in parked.items() if len(entries) < len(replicas)])
         return parked
 
-    async def _commit(self, directory: Gfid) -> None:
+    async def _commit(self, directory: Gfid, removed: Collection[Gfid]) -> None:
         """Exclude offline replicas from a directory's term. They may not have synced a removal."""
 
         async def operation(transaction: Transaction) -> None:
+            transaction.removed = removed
             await (await self._recovery.settle(transaction, directory)).commit()
 
-        try:
-            await self._recovery.run({directory: None}, operation)
-        except OSError as error:
-            if error.errno != errno.ESTALE:
-                raise
+        await self._recovery.run({directory: None}, operation)
 
     async def _raise_root_term(self, ballot: int, transaction: Transaction) -> None:
         """Preserve the ballots of destroyed objects in the root's term, in case a gfid is used again."""

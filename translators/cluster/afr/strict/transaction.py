@@ -53,6 +53,8 @@ class Transaction:
     sent: bool = False
     awaiting_path: frozenset[Gfid] = frozenset()
     """The directories whose ancestors are being settled. Only a stale replica can report one of them as an ancestor."""
+    removed: Collection[Gfid] = ()
+    """The directories to which the caller has just found no path, so that none is searched again."""
 
     def __getitem__(self, gfid: Gfid) -> Hold:
         """Return the hold on an object. Raise `Restart` if the transaction has none."""

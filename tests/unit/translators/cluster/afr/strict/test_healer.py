@@ -98,10 +98,10 @@ async def test_rate_limits_heal_and_status_shows_progress():
 async def test_directories_are_healed_first_and_files_concurrently(monkeypatch):
     heal, started = Recovery.heal, {}
 
-    async def slow_heal(self, gfid, *args):
+    async def slow_heal(self, gfid, *args, **options):
         started[gfid] = anyio.current_time()
         await anyio.sleep(1)
-        return await heal(self, gfid, *args)
+        return await heal(self, gfid, *args, **options)
 
     async with strict_volume() as s:
         await make_c_stale(s)
