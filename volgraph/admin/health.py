@@ -416,7 +416,8 @@ def _because(node: NodeStatus) -> str:
 def _last_resorts(mirror: NodeStatus, replica: NodeStatus) -> Iterator[Remedy]:
     """Yield the ways to reach the files of a mirror that is down, if an offline replica cannot be repaired."""
     codes, name = {cause.code for cause in _causes(replica)}, replica.name
-    if Code.UNREACHABLE in codes and any(child.is_active for child in mirror.children):
+    may_forget = any(child.is_active for child in mirror.children) and not mirror.has(Code.NO_MAJORITY)
+    if Code.UNREACHABLE in codes and may_forget:
         lost = f"only if the server of {name} is lost for good (afterwards, remove {name} from {SPEC})"
         yield Remedy.run(lost, "forget", name)
     if replica.has(Code.READ_ONLY):  # a mirror does not use such a disk, but it may be the last one

@@ -165,3 +165,18 @@ def test_keeper_ejects_one_disk_but_not_two_and_heals_it_afterwards(tmp_path, mo
         run(0, "eject", "--undo", SPEC, "c")
         wait_until(lambda: (tmp_path / "c/d/f").exists() and not codes())
     assert_current(tmp_path / "c")
+
+
+def test_hints_lead_through_the_loss_of_two_servers(servers, tmp_path):
+    change()
+    for name in "bc":
+        servers[name].kill()
+    status = run(1, "status", SPEC)
+    assert "give them empty directories" in status
+    assert "volgraph forget" not in status
+    for name in "bc":
+        give_new_disk(servers[name])
+    run(1, "accept", "--anyway", SPEC, "b")
+    assert "no-majority" in codes()
+    run(0, "accept", "--anyway", SPEC, "c")
+    assert_current(tmp_path / "b")

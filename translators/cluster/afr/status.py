@@ -49,7 +49,7 @@ FACTS = {
 
 RESURRECTS = "files that only it has will reappear, even if they were deleted since"
 """The caveat of accepting a disk that holds an earlier state of the volume."""
-OVERWRITES = "files that only it has will be removed"
+OVERWRITES = "files that only it has will be removed, and those that differ overwritten"
 """The same caveat with `strict-writes`."""
 RELISTINGS = 2
 """How many more times two replicas are listed before their entries count as different."""
@@ -94,6 +94,7 @@ class AfrStatus(Diagnosable):
             problems.append(Problem("heal-failed", afr.name, f"the healer {afr.healer.trouble}"))
         if afr.state is not State.UP:
             problems.append(self.down())
+        problems += self._no_majority()
         if self.monitor.began_new:
             verb = "the first use will initialize" if afr.graph.options.dry_run else "initialized"
             fact = f"{verb} a new mirror on {self._names(range(len(afr.children)))}"
@@ -135,6 +136,17 @@ class AfrStatus(Diagnosable):
             ("uninitialized", "a new mirror needs all replicas") if monitor.is_new else ("no-quorum", "no quorum")
         )
         return Problem(code, afr.name, f"{fact}: {who}" if who else fact, impact=Impact.OFFLINE)
+
+    def _no_majority(self) -> Iterator[Problem]:
+        """With `strict-writes`, a replica that is being filled has no vote, so even a mirror that is up may fail."""
+        afr, members = self.afr, self._members
+        marked = members.where(lambda each: each.marked_strict and each.superblock is not None)
+        filled = marked - members.quarantined - members.resyncing
+        if afr.strict_writes and 0 < len(filled) <= len(members) // 2 and len(members.online) < len(members):
+            fact = f"strict-writes needs a majority of filled replicas, and has only {self._names(filled)}"
+            replace = check_again("only if the others are lost for good, give them empty directories; then")
+            is_any_offline = any(each.superblock is None for each in members)
+            yield Problem(Code.NO_MAJORITY, afr.name, fact, (replace,) if is_any_offline else ())
 
     def rejected(self) -> Iterator[Problem]:
         for child, rejection in self._rejections.items():
@@ -235,7 +247,7 @@ class AfrStatus(Diagnosable):
             for newer in self._unmet_needs(member):
                 others = " or ".join(newer)
                 remedies = [check_again(f"bring the disk or server of {others} back online; then")]
-                if len(newer) == 1:
+                if len(newer) == 1 and not self.afr.strict_writes:
                     lost = f"only if {others} is lost for good, along with the changes that only it has"
                     remedies.append(Remedy.run(lost, "forget", others))
                 yield Problem("outdated", name, f"it lacks changes that {others} has", (*remedies,), Impact.QUARANTINED)
@@ -263,7 +275,7 @@ class AfrStatus(Diagnosable):
             update = Remedy(f"if {SPEC} is out of date, get the current one")
             forget = Remedy.run(f"only if {name} is lost for good", "forget", name)
             fact = f"replica {name} is not in this spec and may have newer files"
-            yield Problem(Code.LEFT_OUT, name, fact, (update, forget))
+            yield Problem(Code.LEFT_OUT, name, fact, (update,) if self.afr.strict_writes else (update, forget))
 
     # --- with I/O ----------------------------------------------------------------------------------------------------
 
