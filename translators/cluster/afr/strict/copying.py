@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 import stat as mode_bits
-from collections.abc import AsyncGenerator, Awaitable, Collection, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import pairwise
@@ -181,12 +181,36 @@ class Copier:
                     return False
         return True
 
+    async def find_sinks(self, replicas: Collection[int]) -> set[int]:
+        """Return the replicas whose copy is partial, or differs from the source."""
+        hold, sinks = self._hold, set[int]()
+        for replica in sorted(replicas):
+            with suppress(QuorumLost):
+                is_complete = replica in hold.seen and not hold.seen[replica].copy.record.partial
+                if not (is_complete and await self.is_equal(replica)):
+                    sinks.add(replica)
+            hold.node(self.source)
+        return sinks
+
+    async def for_each(self, work: Callable[[Action, int], Awaitable[None]], step: rules.Step) -> None:
+        """Run `work` on the replicas of a step. Only the failure of the source stops the recovery."""
+        for replica in sorted(step.replicas & self._hold.live):
+            self._hold.node(self.source)
+            try:
+                await work(step.action, replica)
+            except QuorumLost:
+                if replica in self._hold.live:
+                    raise
+
     async def overwrite(self, sink: int) -> None:
+        hold, name_of = self._hold, self._hold.afr.replicas.name_of
+        facts = hold.afr.name, hold.gfid.text, name_of(sink), hold.seen[sink].copy.record.term, name_of(self.source)
+        log.info("%s: overwriting %s on %s (term %d) from %s, which has the newest term", *facts)
         good, old = await self.image(self.source), await self.image(sink)
         if good.iatt.is_dir:
             await self.set_entries(sink, old.entries, good.entries)
         elif good.iatt.is_file:
-            await self._hold.ask(sink, lambda node: node.ftruncate(self._call, self._fd, good.iatt.size))
+            await hold.ask(sink, lambda node: node.ftruncate(self._call, self._fd, good.iatt.size))
             limit = BLOCKS_IN_FLIGHT if good.iatt.size > BLOCK_BYTES else 1
             async with open_window(limit) as window, aclosing(self._blocks(sink, good.iatt)) as offsets:
                 async for offset in offsets:

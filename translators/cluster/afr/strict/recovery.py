@@ -7,9 +7,9 @@ directory that is not settled may have been removed, so it is recovered only if 
 from __future__ import annotations
 
 import errno
-import logging
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Iatt, Inodes, Loc, fail
@@ -22,12 +22,11 @@ from ..replica_set import ReplicaSet
 from ..scan import INDICES, unverified
 from . import rules
 from .copying import Copier, add_placeholders, equal_members, find
-from .holds import Hold, QuorumLost, Seen, abandoning
+from .holds import Hold, Seen, abandoning
 from .rules import Action, Intent
 from .transaction import Claim, Holds, Restart, Transaction, common_members
 
 R = TypeVar("R")
-log = logging.getLogger("volgraph.afr")
 
 
 class OnlyPartialCopies(ReplicasDiffer):
@@ -324,12 +323,7 @@ class Recovery:
         return healed
 
     async def _equalize(
-        self,
-        transaction: Transaction,
-        hold: Hold,
-        intent: Intent | None,
-        everywhere: bool,
-        chosen: int | None,
+        self, transaction: Transaction, hold: Hold, intent: Intent | None, everywhere: bool, chosen: int | None
     ) -> Healed:
         """Begin a term with equal copies. Unless `everywhere`, stale ones are left out if a majority is equal."""
         sources = rules.sources(hold.copies)
@@ -338,59 +332,51 @@ class Recovery:
             await add_placeholders(hold)
         participants = sources if is_enough else frozenset(hold.seen)
         hold.require_quorum(participants)
-        copier = Copier(transaction, hold, self._choose_source(transaction, hold, chosen))
-        intact = await copier.intact(sources & hold.members or sources)
-        if intact and copier.source not in intact:
-            copier.source = min(intact.difference(transaction.failed_before) or intact)
-        if not hold.members and len(candidates := intact.difference(transaction.failed_before)) > 1:
-            await copier.choose_among_dirty(candidates)
+        copier, intact = await self._choose_source(transaction, hold, chosen)
         if intent is not None and hold.gfid == intent.old_parent:
             await self._correct_old_entry(transaction, copier, intent)
         trusted = hold.members & intact if copier.source in hold.members & intact else {copier.source}
-        equal, sinks = set[int](), set[int]()
-        for replica in sorted(participants - trusted):
-            with suppress(QuorumLost):
-                is_complete = replica in hold.seen and not hold.seen[replica].copy.record.partial
-                (equal if is_complete and await copier.is_equal(replica) else sinks).add(replica)
-            hold.node(copier.source)
+        sinks = await copier.find_sinks(participants - trusted)
         if sinks and is_enough and hold.live - participants:  # a partial and a stale copy could not serve together
             return await self._equalize(transaction, hold, intent, True, chosen)
         if not sinks and hold.members == participants:
             return Healed()
+        saved = frozenset() if chosen is None else sources  # whoever has chosen among them has saved the others
 
-        async def before_step(step: rules.Step) -> None:
-            for replica in sorted(step.replicas & hold.live):
-                hold.node(copier.source)
-                try:
-                    if step.action is Action.OVERWRITE:
-                        self._log_overwrite(hold, copier.source, replica)
-                        await copier.overwrite(replica)
-                    elif step.action is Action.FLAG and not (chosen is not None and replica in sources):
-                        await copier.save_edit(replica)  # whoever has chosen among the sources has saved the others
-                    elif step.action is Action.STAMP and replica in equal:
-                        await copier.align(replica)
-                except QuorumLost:
-                    if replica in hold.live:
-                        raise
+        async def prepare(action: Action, replica: int) -> None:
+            if action is Action.FLAG and replica not in saved:
+                await copier.save_edit(replica)
+            elif action is Action.OVERWRITE:
+                await copier.overwrite(replica)
+            elif action is Action.STAMP and replica not in trusted | sinks:
+                await copier.align(replica)
 
         hold.size = None
-        await hold.begin_term(participants, intent, sinks, before_step)
+        await hold.begin_term(participants, intent, sinks, partial(copier.for_each, prepare))
         self._afr.changed()
         return Healed(0, copier.source, frozenset(sinks & hold.members), created=copier.created)
 
-    def _choose_source(self, transaction: Transaction, hold: Hold, chosen: int | None) -> int:
-        sources = rules.sources(hold.copies)
+    async def _choose_source(
+        self, transaction: Transaction, hold: Hold, chosen: int | None
+    ) -> tuple[Copier, frozenset[int]]:
+        """Return a copier from the best source, and the sources that show no out-of-band change.
+
+        Any of `rules.sources` is safe. Those that are clean and intact, and have not failed before, are preferred.
+        """
+        sources, failed = rules.sources(hold.copies), transaction.failed_before
         if not sources and chosen is not None and chosen in hold.seen:
-            return chosen
+            return Copier(transaction, hold, chosen), frozenset()
         if not sources:
             raise hold.lost() if hold.errors else OnlyPartialCopies(hold.gfid)
-        sources = sources.difference(transaction.failed_before) or sources
-        return self._afr.choice.of(sources & hold.members or sources, hold.gfid)
-
-    def _log_overwrite(self, hold: Hold, source: int, sink: int) -> None:
-        name_of = self._afr.replicas.name_of
-        facts = self._afr.name, hold.gfid.text, name_of(sink), hold.seen[sink].copy.record.term, name_of(source)
-        log.info("%s: overwriting %s on %s (term %d) from %s, which has the newest term", *facts)
+        working = sources.difference(failed) or sources
+        copier = Copier(transaction, hold, self._afr.choice.of(working & hold.members or working, hold.gfid))
+        intact = await copier.intact(sources & hold.members or sources)
+        candidates = intact.difference(failed)
+        if intact and copier.source not in intact:
+            copier.source = min(candidates or intact)
+        if not hold.members and len(candidates) > 1:
+            await copier.choose_among_dirty(candidates)
+        return copier, intact
 
     async def _correct_old_entry(self, transaction: Transaction, copier: Copier, intent: Intent) -> None:
         """Give the source of the old directory the old entry if and only if the new directory lacks the new one.
