@@ -14,6 +14,7 @@ Modules, in reading order:
     survey         what an object needs from the healer
     healer         heals and scrubs of the volume
     conflicts      choosing a source where terms do not decide
+    conversion     switching a volume to and from the mode
     admin          the operator's commands
 """
 

@@ -32,6 +32,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define
+from volgraph.graph.errors import outcome_unknown
 from volgraph.graph.features import Step, features_of, send_compound
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.xdata import STRICT_KEY
@@ -177,7 +178,7 @@ class Hold:
 
     @property
     def settled(self) -> bool:
-        return rules.is_majority(len(self.members), self.replicas)
+        return self.is_majority(self.members)
 
     @property
     def reusable(self) -> bool:
@@ -193,6 +194,9 @@ class Hold:
         if not self.settled:
             raise self.lost()
         return self.seen[min(self.members)].copy.record
+
+    def is_majority(self, replicas: Collection[int]) -> bool:
+        return rules.is_majority(len(replicas), self.replicas)
 
     def lost(self) -> QuorumLost:
         """Return the error for a hold without a quorum. A full or failing disk is reported as such."""
@@ -409,6 +413,17 @@ def abandoning(holds: Sequence[Hold]) -> Iterator[None]:
         for hold in holds:
             hold.abandon()
             hold.afr.healer.wake_later()
+        raise
+
+
+@contextmanager
+def finishing(holds: Sequence[Hold]) -> Iterator[None]:
+    """Like `abandoning`, once a change is sent. After a failure, the next recovery decides whether it took effect."""
+    try:
+        with abandoning(holds):
+            yield
+    except OSError as error:
+        outcome_unknown(error)
         raise
 
 

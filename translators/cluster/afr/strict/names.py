@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from stat import S_ISVTX
 from typing import Any
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, Made, Removed, Renamed, Xdata, fail
-from volgraph.graph.errors import outcome_unknown
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.xdata import STRICT_KEY
@@ -20,7 +19,7 @@ from volgraph.translators.storage.permissions import exempt
 
 from ..replica_set import ReplicaSet
 from .copying import find
-from .holds import DIRTY_KEY, ONE, Hold, Outcomes, QuorumLost, abandoning
+from .holds import DIRTY_KEY, ONE, Hold, Outcomes, QuorumLost, abandoning, finishing
 from .recovery import Recovery, is_named, store_intent, sync_entries
 from .rules import Intent, Record
 from .sweep import Sweeper
@@ -122,7 +121,7 @@ class Names:
                 await store_intent(transaction, [parent], intent)
         outcomes = await transaction.change([parent], fop, (_with(call, xattrs), *args))
         if intent is not None:
-            with _finishing([parent]):
+            with finishing([parent]):
                 await sync_entries(transaction, parent)
                 await store_intent(transaction, [parent], None)
         if created := {replica: outcome.value for replica, outcome in outcomes.items() if outcome.value is not None}:
@@ -278,7 +277,7 @@ class Names:
         if emptied and all(outcome.ok for outcome in outcomes.values()):
             emptied[0].abandon()
         if any(each.ok and STILL_LINKED_KEY in (each.reply.xdata or {}) for each in outcomes.values()):
-            with _finishing(changed):
+            with finishing(changed):
                 await run_concurrently(partial(sync_entries, transaction), changed)
         return outcomes
 
@@ -300,17 +299,6 @@ class Names:
             xdata[LINK_COUNT_KEY] = max((each.reply.xdata or {}).get(LINK_COUNT_KEY, 0) for each in outcomes.values())
         reply.xdata = xdata or None
         return reply
-
-
-@contextmanager
-def _finishing(holds: Sequence[Hold]) -> Iterator[None]:
-    """Run the steps after a change. If they fail, the next recovery decides whether it has taken effect."""
-    try:
-        with abandoning(holds):
-            yield
-    except OSError as error:
-        outcome_unknown(error)
-        raise
 
 
 def _checks_owner(call: Call, directory: Hold) -> bool:

@@ -56,8 +56,6 @@ class StaleParent(Exception):
 class Healed:
     """The result of a heal of one object."""
 
-    kind: int = 0
-    """The file type."""
     source: int | None = None
     """None if no recovery was needed."""
     sinks: frozenset[int] = frozenset()
@@ -165,7 +163,6 @@ class Recovery:
         async def operation(transaction: Transaction) -> Healed:
             hold, healed = transaction[gfid], Healed()
             hold.expired, transaction.removed = True, removed
-            kind = max((seen.iatt.kind for seen in hold.seen.values()), default=0)
             with suppress(StaleParent):
                 await self._require_existing(transaction, hold, by_name=False)
                 if verify and len(groups := await equal_members(transaction, hold)) > 1:
@@ -173,8 +170,8 @@ class Recovery:
                         raise CopiesDiffer(gfid, groups)
                     hold.members &= next(group for group in groups if chosen in group)
                 if hold.members != (hold.live if hold.is_dir else hold.seen.keys()):
-                    healed = await self._recover(transaction, hold, True, chosen)
-            healed.kind, healed.errors = kind, hold.errors
+                    healed = await self._recover(transaction, hold, everywhere=True, chosen=chosen)
+            healed.errors = hold.errors
             healed.stale = frozenset(range(hold.replicas)) - hold.members
             return healed
 
@@ -198,23 +195,33 @@ class Recovery:
         """Settle several directories so that one majority is current in all."""
         holds = [await self.settle(transaction, gfid) for gfid in gfids]
         for hold in holds:
-            if hold.members != hold.live and not rules.is_majority(len(common_members(holds)), hold.replicas):
+            if hold.members != hold.live and not hold.is_majority(common_members(holds)):
                 await self._recover(transaction, hold, everywhere=True)
         return holds
 
+    async def _settle_unless_removed(self, transaction: Transaction, directory: Gfid) -> bool:
+        try:
+            await self.settle(transaction, directory)
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
+            return False
+        return True
+
     async def _require_existing(self, transaction: Transaction, hold: Hold, by_name: bool) -> None:
+        """Raise ESTALE if the object is removed, or `StaleParent` if its own copies do not decide that."""
         reliable = hold.live if len(hold.live) == hold.replicas else hold.live - self._afr.replicas.resyncing
-        if not hold.settled and not rules.is_majority(len(reliable | hold.seen.keys()), hold.replicas):
+        if not hold.settled and not hold.is_majority(reliable | hold.seen.keys()):
             raise hold.lost()
         if hold.is_dir:
             if not hold.settled and hold.gfid != ROOT_GFID:
                 await self._parent_of(transaction, hold.gfid)
             return
         having = {replica for replica, seen in hold.seen.items() if not (by_name and seen.state.parked)}
-        if rules.is_majority(len(having), hold.replicas):
+        if hold.is_majority(having):
             return
         parents = {seen.state.parent for seen in hold.seen.values() if seen.state.parked}
-        if not hold.seen or rules.is_majority(len(hold.live - self._afr.replicas.resyncing - having), hold.replicas):
+        if not hold.seen or hold.is_majority(hold.live - self._afr.replicas.resyncing - having):
             if by_name and (having or len(hold.live) < hold.replicas):
                 await self._decide_removal(transaction, hold, parents)
             raise fail(errno.ESTALE, hold.gfid)
@@ -227,11 +234,7 @@ class Recovery:
         """Settle the directories that a file was taken from. Raise `Restart` if that has restored a name."""
         transaction.require(parents)
         for parent in sorted(parents):
-            try:
-                await self.settle(transaction, parent)
-            except OSError as error:
-                if error.errno != errno.ESTALE:
-                    raise
+            await self._settle_unless_removed(transaction, parent)
         for replica in sorted(each for each, seen in hold.seen.items() if seen.state.parked):
             if (found := await find(hold, replica, hold.loc)) is not None and not found[1].parked:
                 hold.expired = True
@@ -283,16 +286,9 @@ class Recovery:
             excluded.update(gfid for gfid in parents if gfid in transaction.removed)
             unsettled = sorted(gfid for gfid in parents - excluded if not transaction[gfid].settled)
             if not unsettled:
-                if not rules.is_majority(
-                    len(hold.live.intersection(*[transaction[g].live for g in parents])), hold.replicas
-                ):
-                    raise hold.lost()
-                raise fail(errno.ESTALE, directory)
-            try:
-                await self.settle(transaction, unsettled[0])
-            except OSError as error:
-                if error.errno != errno.ESTALE:
-                    raise
+                asked = hold.live.intersection(*[transaction[gfid].live for gfid in parents])
+                raise fail(errno.ESTALE, directory) if hold.is_majority(asked) else hold.lost()
+            if not await self._settle_unless_removed(transaction, unsettled[0]):
                 excluded.add(unsettled[0])
 
     # --- recovering ---------------------------------------------------------------------------------------------------
@@ -327,7 +323,7 @@ class Recovery:
     ) -> Healed:
         """Begin a term with equal copies. Unless `everywhere`, stale ones are left out if a majority is equal."""
         sources = rules.sources(hold.copies)
-        is_enough = not everywhere and not transaction.failed_before and rules.is_majority(len(sources), hold.replicas)
+        is_enough = not everywhere and not transaction.failed_before and hold.is_majority(sources)
         if hold.is_dir and not is_enough:
             await add_placeholders(hold)
         participants = sources if is_enough else frozenset(hold.seen)
@@ -354,7 +350,7 @@ class Recovery:
         hold.size = None
         await hold.begin_term(participants, intent, sinks, partial(copier.for_each, prepare))
         self._afr.changed()
-        return Healed(0, copier.source, frozenset(sinks & hold.members), created=copier.created)
+        return Healed(copier.source, frozenset(sinks & hold.members), created=copier.created)
 
     async def _choose_source(
         self, transaction: Transaction, hold: Hold, chosen: int | None

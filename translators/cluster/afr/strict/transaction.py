@@ -13,14 +13,14 @@ from typing import Any, TypeAlias, TypeVar
 
 from volgraph.graph import Gfid, Loc, Outcome, ReplyFuture, fail
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import DAMAGED, is_outcome_unknown, outcome_unknown
+from volgraph.graph.errors import DAMAGED, is_outcome_unknown
 from volgraph.graph.runtime.futures import all_settled
 
 from ..quorum import combined_error
 from ..replica_set import ReplicaSet
 from ..txn.eager_lock import OPEN_MAX, RENEWALS_MAX
 from . import rules
-from .holds import DOMAIN, Hold, Outcomes, QuorumLost, Seen, abandoning, ask_each, changing, inspecting, seen_in
+from .holds import DOMAIN, Hold, Outcomes, QuorumLost, Seen, ask_each, changing, finishing, inspecting, seen_in
 
 R = TypeVar("R")
 
@@ -89,7 +89,7 @@ class Transaction:
         """
         afr, members = self.afr, await self.commit(changed, unchanged)
         self.sent = True
-        try:
+        with finishing(changed):
             with changing(changed):
                 outcomes = await ask_each(afr, members, lambda replica: getattr(afr.children[replica], fop)(*args))
                 agreed = _majority_result(fop, outcomes, len(afr.children))
@@ -97,11 +97,7 @@ class Transaction:
                     error = outcomes[replica].error or OSError(errno.EIO, "its result differs from the majority's")
                     for hold in changed:
                         hold.drop(replica, error)
-            with abandoning(changed):
-                await self.commit(changed)
-        except OSError as error:
-            outcome_unknown(error)
-            raise
+            await self.commit(changed)
         afr.changed()
         return agreed
 
@@ -279,7 +275,7 @@ class Holds:
         if queue.hold is not None:
             await queue.hold.release()
         hold = queue.hold = Hold(self._afr, gfid, read_only)
-        if not rules.is_majority(len(hold.live), hold.replicas):
+        if not hold.is_majority(hold.live):
             raise hold.lost()
         if self._is_eager and not self._has_timer:
             self._has_timer = True
