@@ -26,13 +26,13 @@ async def set_offline(mirror, replica):
         if not switch.on:
             switch.turn(True)
     await all_online(mirror)
-    if replica is not None:
+    if replica is not None and not mirror.tasks.closing:
         mirror.children[replica].turn(False)
 
 
 async def all_online(mirror):
     with anyio.fail_after(HANG_SECONDS):
-        while len(mirror.replicas.up) < len(mirror.children):  # noqa: ASYNC110
+        while len(mirror.replicas.up) < len(mirror.children) and not mirror.tasks.closing:  # noqa: ASYNC110
             await anyio.sleep(0.001)
 
 
