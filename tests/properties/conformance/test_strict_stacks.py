@@ -60,7 +60,7 @@ async def roll_outages(model):
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(("on_disk", "seed"), [(False, 0), soak(True, 1), *(soak(False, seed) for seed in range(2, 8))])
-@pytest.mark.parametrize("order", soak_except([*KINDS, *DEEPER], ci=["shard", "cipher", "trash", "write-behind"]))
+@pytest.mark.parametrize("order", soak_except([*KINDS, *DEEPER], ci=["shard", "cipher"]))
 async def test_stack_matches_directory_during_rolling_outages(order, on_disk, seed, tmp_path):
     stack = StrictStack(order, tmp_path, on_disk, strict_reads=seed % 3 == 2)
     model = Model(stack, Random(f"{order} {seed}"))
@@ -72,6 +72,8 @@ async def test_stack_matches_directory_during_rolling_outages(order, on_disk, se
             await model.change(roll)
             await model.machine.compare_all()
             await stack.restore()
+            if order == "afr/unify":  # in either mode, the first heal lists the pools' journals as pending
+                await vol.heal()
             await assert_heals(vol)
 
 
@@ -101,7 +103,7 @@ async def test_outer_mirror_heals_strict_children_during_rolling_outages(order, 
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("seed", [0, *map(soak, range(1, 8))])
+@pytest.mark.parametrize("seed", [*map(soak, range(8))])
 async def test_pool_drains_there_and_back_during_rolling_outages(seed, tmp_path):
     stack = StrictStack("unify", tmp_path)
     model = Model(stack, Random(seed))

@@ -118,6 +118,9 @@ class StrictFops:
         if call.asked(SETTLE_KEY) is not None:
             self._afr.replicas.expire(target.gfid)
         reply: Attributes = await self._read(fop, call, target)
+        is_anonymous = isinstance(target, Fd) and self._afr not in target.slots
+        if is_anonymous and not reply.iatt.nlink and await self._sweeper.catch_up():
+            reply = await self._read(fop, call, target)  # shard keeps the blocks of a removed file while this succeeds
         reply.iatt = await self._reader.with_links(reply.iatt)
         if reply.xdata and DRIFT_KEY in reply.xdata:
             outcomes = await self._afr.fencing.fan_out(getattr(Translator, fop), call, target)
