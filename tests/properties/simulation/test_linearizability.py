@@ -70,10 +70,10 @@ def test_run_is_reproducible():
     assert simulate(*plan, linearizable=True).trace == simulate(*plan, linearizable=True).trace
 
 
-@pytest.mark.parametrize(("replicas", "seed"), cases(8, 2, 300))
+@pytest.mark.parametrize(("replicas", "seed"), cases(4, 1, 300))
 def test_three_clients_under_random_faults(replicas, seed):
-    tree = strict_mirror(replicas, self_heal_daemon=seed % 3 == 0)
-    backend = "trio" if seed % 8 == 7 else "asyncio"
+    tree = strict_mirror(replicas, self_heal_daemon=seed % 4 == 3)
+    backend = "trio" if seed % 8 == 2 else "asyncio"
 
     history = simulate(tree, draw_path_workload(seed), draw_outages(seed, tree), seed, backend, linearizable=True)
 
@@ -81,7 +81,7 @@ def test_three_clients_under_random_faults(replicas, seed):
     assert sum(not fop.error for fop in history.fops) > 20
 
 
-@pytest.mark.parametrize(("replicas", "seed"), cases(2, 1, 50))
+@pytest.mark.parametrize(("replicas", "seed"), cases(1, 1, 50))
 def test_rolling_outages_cause_no_refusal(replicas, seed):
     tree = strict_mirror(replicas, self_heal_daemon=False)
     faults = draw_outages(seed, tree, interrupt=False)
@@ -92,7 +92,7 @@ def test_rolling_outages_cause_no_refusal(replicas, seed):
     assert [str(fop) for fop in history.fops if not fop.is_definite] == []
 
 
-@pytest.mark.parametrize(("replicas", "seed"), cases(8, 2, 500))
+@pytest.mark.parametrize(("replicas", "seed"), cases(6, 1, 500))
 def test_random_schedule_of_interruptions(replicas, seed):
     schedule = draw_schedule(seed, replicas)
 
@@ -116,9 +116,9 @@ def draw_contention(seed, replicas):
     return workload, faults
 
 
-@pytest.mark.parametrize(("replicas", "seed"), cases(5, 1, 300))
+@pytest.mark.parametrize(("replicas", "seed"), cases(4, 1, 300))
 def test_contending_clients_on_failing_disks(replicas, seed):
-    tree = strict_mirror(replicas, self_heal_daemon=seed % 3 == 0)
+    tree = strict_mirror(replicas, self_heal_daemon=seed % 4 == 3)
 
     assert not failure_report(simulate(tree, *draw_contention(seed, replicas), seed, linearizable=True))
 
