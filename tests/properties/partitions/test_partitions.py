@@ -7,6 +7,7 @@ import random
 
 import pytest
 
+from tests.support.cases import soak
 from tests.support.partitions.faults import FAULTS
 from tests.support.partitions.history import OK
 from tests.support.partitions.runner import Plan, Violation, run_plan
@@ -33,7 +34,7 @@ def test_history_with_strict_reads_meets_the_guarantees(tmp_path):
     run_and_check_coverage(Plan(2, faults=faults, strict_reads=True), tmp_path)
 
 
-@pytest.mark.parametrize("strict_reads", [False, True])
+@pytest.mark.parametrize("strict_reads", [soak(False), True])
 def test_overlapping_outages_with_strict_writes_meet_the_guarantees(strict_reads, tmp_path):
     faults = "rolling-restart", "split-views", "interrupt-append", "kill-client"
     plan = Plan(3, faults=faults, strict_reads=strict_reads, strict_writes=True, wait_for_heal=False)
