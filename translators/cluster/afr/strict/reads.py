@@ -301,9 +301,14 @@ class Reader:
             try:
                 reply = await self.read(loc, lambda each: afr.children[each].lookup(call, loc))
             except OSError as error:
-                if error.errno not in ABSENT:
+                if error.errno in ABSENT:
+                    return None
+                # A file whose recovery does not fit must still be found, or it could not be removed.
+                copies = {replica: each.copy for replica, each in seen.items() if each.iatt.is_file}
+                is_full = error.errno in (errno.ENOSPC, errno.EDQUOT) and not call.internal
+                if not (is_full and rules.has_quorum(copies, self._replicas) and rules.sources(copies)):
                     raise
-                return None
+                reply = outcomes[min(rules.sources(copies))].reply
         xdata = afr.unclean.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
         return LookedUp(await self.with_links(reply.iatt), None, without_own(afr.replicas.keys, xdata))
 

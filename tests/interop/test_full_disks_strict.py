@@ -1,0 +1,82 @@
+"""With strict-writes, removing files frees space on full disks, also during an outage."""
+
+import os
+import shutil
+import subprocess
+from contextlib import ExitStack, suppress
+
+import pytest
+
+import volgraph
+from tests.support.cluster.strict_healing import StrictVolume
+from volgraph.testing import FaultInjector
+from volgraph.translators import Afr, Posix
+
+pytestmark = [pytest.mark.anyio, pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")]
+
+BIG = 2 << 20
+
+
+@pytest.fixture
+def disks(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with ExitStack() as stack:
+        for name in "abc":
+            script = f"mkdir {name}; mkfs.ext4 -q -b 4096 -m 0 {name}.img 32M; mount -o loop {name}.img {name}"
+            if subprocess.run(["sh", "-ec", script], capture_output=True).returncode:
+                pytest.skip("cannot mount ext4 here")
+            stack.callback(subprocess.run, ["umount", "--lazy", tmp_path / name], check=True)
+            os.mkdir(f"{name}/brick")
+        yield
+
+
+@pytest.fixture(params=["xattr", "sidecar"])
+async def s(disks, request):
+    bricks = {
+        name: Posix(f"disk-{name}", directory=os.path.abspath(f"{name}/brick"), metadata=request.param)
+        for name in "abc"
+    }
+    links = {name: FaultInjector(name, [brick]) for name, brick in bricks.items()}
+    afr = Afr("mirror", [*links.values()], strict_writes=True, self_heal_daemon=False)
+    async with volgraph.open(afr) as vol:
+        await vol.mkdir("/d")
+        await vol.write_bytes("/d/big", b"x" * BIG)
+        yield StrictVolume(vol, afr, links, bricks)
+
+
+def fill_disks():
+    for name in "abc":
+        with open(f"{name}/filler", "ab", buffering=0) as filler:
+            for size in 1 << 20, 4096, 4096:
+                with suppress(OSError):
+                    while True:
+                        os.posix_fallocate(filler.fileno(), filler.seek(0, os.SEEK_END), size)
+                os.fsync(filler.fileno())
+
+
+@pytest.mark.parametrize(("before", "during"), [("", ""), ("", "c"), ("c", "a")], ids=["healthy", "outage", "rolling"])
+async def test_unlink_frees_space(s, before, during):
+    await s.cut(before)
+    for number in range(15):
+        await s.vol.mkdir(f"/d/directory{number}")
+        await s.vol.write_bytes(f"/d/file{number}", b"x")
+    await s.cut(during)
+    fill_disks()
+    await s.vol.unlink("/d/big")
+    await s.afr.strict.sweeper.catch_up()
+    assert shutil.disk_usage("b").free > BIG // 2
+    await s.cut("")
+    assert (await s.vol.heal()).clean
+
+
+async def test_file_whose_recovery_needs_space_can_be_removed(s):
+    await s.cut("c")
+    async with await s.vol.open("/d/big", "ab") as file:
+        await file.write(b"x" * BIG)
+    await s.cut("a")
+    fill_disks()
+    with pytest.raises(OSError, match="No space"):
+        await s.vol.chmod("/d/big", 0o600)
+    await s.vol.rmtree("/d")
+    await s.afr.strict.sweeper.catch_up()
+    assert shutil.disk_usage("c").free > BIG // 2
