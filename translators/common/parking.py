@@ -67,6 +67,8 @@ class Request(IntFlag):
     """A rename fails with EBUSY instead of replacing a directory, which the mirror must lock first."""
     SET_ASIDE = 32
     """With xattrop: first save a file that was edited or removed out of band, since it is about to be lost."""
+    REPORT_LOSS = 64
+    """A lookup by gfid fails with ENODATA, not ENOENT, if the brick knows that the object was removed out of band."""
 
     @property
     def xdata(self) -> dict[str, int]:

@@ -116,13 +116,39 @@ async def test_sweep_sets_aside_edits_and_additions_in_removed_directory(s):
     assert s.set_aside("a") == [b"edited", b"new"]
 
 
-async def test_file_removed_from_only_online_source_is_set_aside(s):
+@pytest.mark.parametrize("command", ["rm d/f", "rm -r d/sub"])
+async def test_removal_on_only_online_source_waits_for_other_replica(s, command):
     await s.cut("c")
     await s.vol.write_bytes("/d/later", b"later")
     await s.cut("b")
-    s.run("a", "rm d/f")
+    s.run("a", command)
+    assert any("removed directly" in item.reason for item in (await s.vol.heal()).failed)
+    assert s.tree("c") == TREE
+    await s.cut("")
     await s.vol.heal()
-    assert s.set_aside("a") == [b"f"]
+    await s.assert_converged()
+    assert s.tree("a") == TREE | {"d/later": b"later"}
+
+
+async def test_removal_through_volume_spreads_from_only_online_source(s):
+    await s.cut("c")
+    await s.vol.rmtree("/d/sub")
+    await s.vol.unlink("/d/f")
+    await s.vol.heal()
+    await s.cut("b")
+    assert not (await s.vol.heal()).failed
+    assert s.tree("c") == {"e/h": b"h"}
+
+
+async def test_new_file_removed_from_only_online_source_is_set_aside(s):
+    await s.cut("c")
+    await s.vol.write_bytes("/d/later", b"later")
+    await s.cut("b")
+    s.run("a", "rm d/later")
+    await s.vol.heal()
+    await s.cut("")
+    await s.vol.heal()
+    assert s.set_aside("a") == [b"later"]
 
 
 async def test_lost_and_found_stays(s):

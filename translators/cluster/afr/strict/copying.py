@@ -240,6 +240,24 @@ class Copier:
         best = max(ranks, key=ranks.__getitem__, default=None)
         return frozenset(replica for replica in ranks if best is not None and names[replica] == names[best])
 
+    async def check_removals(self, sinks: Collection[int]) -> None:
+        """Drop the source if an entry that the sinks would lose was removed from it out of band."""
+        hold, call = self._hold, self._call.with_xdata(Request.REPORT_LOSS.xdata)
+
+        async def check(gfid: Gfid) -> None:
+            try:
+                await hold.ask(self.source, lambda node: node.lookup(call, Loc(gfid)), *ABSENT, errno.ENODATA)
+            except OSError as error:
+                if error.errno == errno.ENODATA:
+                    reason = "an entry was removed directly on a brick; bring all replicas online to restore it"
+                    hold.drop(self.source, OSError(errno.EIO, reason))
+                hold.node(self.source)
+
+        if hold.is_dir:
+            images = [await self.image(each) for each in (self.source, *sorted(hold.live.intersection(sinks)))]
+            kept, *old = ({iatt.gfid for iatt in image.entries.values()} for image in images)
+            await run_concurrently(check, sorted(set[Gfid]().union(*old) - kept))
+
     async def save_edit(self, sink: int) -> None:
         hold = self._hold
         if (await self.image(sink)).is_edited:

@@ -338,6 +338,8 @@ class Recovery:
         if not sinks and hold.members == participants:
             return Healed()
         saved = frozenset() if chosen is None else sources  # whoever has chosen among them has saved the others
+        if len(sources) == 1 and len(hold.live) < hold.replicas:
+            await copier.check_removals(sinks)
 
         async def prepare(action: Action, replica: int) -> None:
             if action is Action.FLAG and replica not in saved:

@@ -41,7 +41,7 @@ from volgraph.graph.features import (
 )
 from volgraph.graph.xdata import CONTENTS_KEY, NAMELESS_KEY, NAMESAKE, NAMESAKES_KEY, PRE_IMAGE_KEY
 from volgraph.translators.common.missed_changes import refuse_others
-from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID, removal_xdata
+from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID, Request, removal_xdata
 from volgraph.translators.storage.base import (
     RESERVED_IN_ROOT,
     check_device,
@@ -117,7 +117,9 @@ class EntryFops:
         except OSError as error:
             if error.errno != errno.ESTALE:
                 raise
-            raise fail(errno.ENOENT, gfid.text) from None
+            brick, is_asked = self.node.brick, Request.REPORT_LOSS in (strict_request(call) or Request.PLAIN)
+            is_lost = is_asked and brick.owner.swept and brick.handles.stat(gfid) is not None
+            raise fail(errno.ENODATA if is_lost else errno.ENOENT, gfid.text) from None
         iatt = found.iatt
         return LookedUp(iatt, None, self._reply_xdata(call, found, iatt))
 
