@@ -91,9 +91,12 @@ class Names:
         return made, outcomes.keys()
 
     def _first_xattrs(self, holders: Collection[int], term: int) -> dict[str, bytes]:
-        """Return the xattrs of a new object. It needs none if all replicas get it."""
+        """Return the xattrs of a new object. It needs none if all replicas get it.
+
+        All replicas count as holders of term 0, since a failed attempt may have left a copy on any of them.
+        """
         pending = {key: ONE for replica, key in enumerate(self._afr.replicas.keys.pending) if replica not in holders}
-        return {RECORD_KEY: Record(term, term, len(holders)).pack(), **pending} if pending else {}
+        return {RECORD_KEY: Record(term, term, len(holders) if term else 0).pack(), **pending} if pending else {}
 
     async def _make_locked(
         self, transaction: Transaction, parent: Hold, new: Hold, name: bytes, fop: str, call: Call, args: Sequence[Any]
