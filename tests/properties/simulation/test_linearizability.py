@@ -78,7 +78,7 @@ def test_three_clients_under_random_faults(replicas, seed):
     history = simulate(tree, draw_path_workload(seed), draw_outages(seed, tree), seed, backend, linearizable=True)
 
     assert not failure_report(history)
-    assert sum(not fop.error for fop in history.fops) > 20
+    assert sum(fop.is_definite for fop in history.fops) > 20  # a refusal such as ENOENT is checked too
 
 
 @pytest.mark.parametrize(("replicas", "seed"), cases(1, 1, 50))
