@@ -46,6 +46,7 @@ from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.base import OFFSET_MAX, check_internal, check_offset
 
 from ..disk import access_checks
+from ..disk.access_checks import retry_with_owner_access
 from ..disk.metadata import InodeMetadata
 from ..disk.paths import READ_DIRECTORY
 from ..fds import O_SYNC, OPEN_FLAGS, WRITING, OpenDirectory, OpenFile, Slot
@@ -352,6 +353,7 @@ class ContentFops:
         what = (slot.gfid, slot.hidden, datasync, call.attributes)
         return self._sync_with_handles(slot, _sync, self.node.disk, self.node.brick.metadata, *what)
 
+    @retry_with_owner_access
     def fsyncdir(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Acknowledged]:
         if fd.gfid == PARKING_GFID:
             check_internal(call, fd.gfid.text)
