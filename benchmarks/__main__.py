@@ -61,7 +61,6 @@ LOCAL: dict[str, Callable[[Scale], Awaitable[Table]]] = {
     "cluster paths": paths.cluster_paths,
     "cluster listings": listings.cluster_listings,
     "trash": trash.trash,
-    "strict-writes": strict.strict_writes,
     "trees": trees.trees,
     "served heal": heals.served_heal,
     "offsite": offsite.offsite,
@@ -72,10 +71,11 @@ LOCAL: dict[str, Callable[[Scale], Awaitable[Table]]] = {
 WIRE = "wire"
 SIMULATED: dict[str, Callable[[Scale], Table]] = {
     "jobs": jobs.jobs,
+    "strict-writes": strict.strict_writes,
     "tiers": tiers.tiers,
     "slow link": slow_link.slow_link,
 }
-"""These run on a simulated event loop."""
+"""These run their own event loops, mostly simulated ones."""
 TABLES = [*LOCAL, *SIMULATED, WIRE]
 
 

@@ -13,11 +13,11 @@ import anyio
 
 import volgraph
 from benchmarks.measure import Scale
-from benchmarks.paths import Contender, Turn, served_mirror
+from benchmarks.paths import Contender, Turn
 from benchmarks.simulation import DISTANT_ROUND_TRIP_SECONDS, MIB, LimitedUplinks, served_volume, simulate
 from benchmarks.tables import Row, Table, at_most
 from tests.support.gluster.our_server import our_server
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Afr, Client, Posix
 
 PEER = "the default rules"
 BLOCK = bytes(4096)
@@ -89,8 +89,12 @@ async def _on_disks(scale: Scale, workdir: Path, served: bool) -> list[Row]:
             directory = workdir / f"{served}-{strict}"
             directory.mkdir()
             if served:
-                remotes = [stack.enter_context(our_server(directory, name)).remote for name in "abc"]
-                mirror = Afr("top", served_mirror(remotes, "auto").children, strict_writes=strict)
+                remotes = {name: stack.enter_context(our_server(directory, name)).remote for name in "abc"}
+                clients = [
+                    Client(name, remote_host="127.0.0.1", remote_port=port, remote_subvolume=subvolume)
+                    for name, (port, subvolume) in remotes.items()
+                ]
+                mirror = Afr("top", clients, strict_writes=strict)
             else:
                 mirror = _local(directory, strict_writes=strict)
             contenders.append(_contender(await stack.enter_async_context(volgraph.open(mirror))))

@@ -6,7 +6,8 @@ import pytest
 
 from benchmarks.inodes import as_row, by_name, touched
 from benchmarks.jobs import jobs
-from benchmarks.measure import FULL
+from benchmarks.measure import FULL, QUICK
+from benchmarks.strict import strict_writes
 from tests.support.benchmarks import quick_run
 
 
@@ -258,3 +259,12 @@ def test_the_cipher_table_has_a_row_for_each_direction(tmp_path):
     _, tables = quick_run(tmp_path, "features/cipher")
 
     assert list(tables["features/cipher"]) == ["1 MiB writes", "1 MiB reads"]
+
+
+def test_strict_writes_table_compares_every_call_in_three_settings():
+    table = strict_writes(QUICK)
+
+    *calls, wait = table.rows
+    assert len({row.name for row in calls}) == 3 * 11
+    assert all(table.ratio(row) > 0 for row in calls)
+    assert float(wait.figure) > 0
