@@ -98,7 +98,7 @@ class _Fields:
     def __init__(self, gfid: Gfid, fops: Sequence[FopRecord], torn: bool) -> None:
         own = [fop for fop in fops if fop.gfid == gfid and fop.do is not Do.LIST]
         seen = {item for fop in own if fop.do not in FIELD_CHANGES for item in fop.values.items()}
-        # A failed change that nobody has read explains nothing.
+        # A failed change that no client has read explains nothing.
         self.fops = [fop for fop in own if not fop.error or not seen.isdisjoint(fop.values.items())]
         written = {value for fop in own if fop.do in FIELD_CHANGES for value in fop.values.values()}
         self._ignored = {value for name, value in seen if torn and value and name != MODE} - written

@@ -337,7 +337,7 @@ class Recovery:
             return await self._equalize(transaction, hold, intent, True, chosen)
         if not sinks and hold.members == participants:
             return Healed()
-        saved = frozenset() if chosen is None else sources  # whoever has chosen among them has saved the others
+        saved = frozenset() if chosen is None else sources  # the caller has saved the losing versions
         if len(sources) == 1 and len(hold.live) < hold.replicas:
             await copier.check_removals(sinks)
 

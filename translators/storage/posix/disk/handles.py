@@ -350,15 +350,15 @@ class HandlesToSync:
             disk.syncfs(glusterfs_fd)
         else:
             inner = {handle_name(gfid)[:5] for gfid in self.named}
-            for folder in (*sorted(inner), *sorted({name[:2] for name in inner})):
+            for directory in (*sorted(inner), *sorted({name[:2] for name in inner})):
                 with suppress(FileNotFoundError):  # the object has no handle: the file system lacks hard links
-                    sync_directory(disk, glusterfs_fd, folder)
+                    sync_directory(disk, glusterfs_fd, directory)
             disk.fsync(glusterfs_fd)
         self.synced = True
 
 
-def sync_directory(disk: Disk, glusterfs_fd: int, folder: bytes) -> None:
-    fd = disk.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=glusterfs_fd)
+def sync_directory(disk: Disk, glusterfs_fd: int, path: bytes) -> None:
+    fd = disk.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=glusterfs_fd)
     try:
         disk.fsync(fd)
     finally:
