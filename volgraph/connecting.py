@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import atexit
 import errno
-import logging
 import os
 import threading
 from collections.abc import Callable, Mapping
@@ -25,6 +24,7 @@ import anyio
 from volgraph.graph import Graph, ReplyFuture, Translator
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import LocalDisk, find_all
+from volgraph.graph.logs import get_logger
 from volgraph.graph.render import options_set
 from volgraph.graph.runtime.futures import running_loop
 
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 # --- the cache of open graphs -----------------------------------------------------------------------------------------
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 Use: TypeAlias = list[tuple[type[Translator], str, dict[str, Any], Mapping[str, Setting], list[str]]]
 """A graph's fingerprint: each node's class, name, options, settings and children, children first."""

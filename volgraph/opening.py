@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import math
 import os
 import re
@@ -16,6 +15,7 @@ from typing import NoReturn, ParamSpec, TypeAlias
 from volgraph.graph import Graph, Seams, State, Translator, all_that_is_wrong, fail, link
 from volgraph.graph.graph import Origin
 from volgraph.graph.link import check
+from volgraph.graph.logs import get_logger
 from volgraph.graph.status.diagnosis import absences, not_up
 from volgraph.graph.status.text import lines
 from volgraph.volspec import Dialect, Params, Spec, SpecError, load, parse
@@ -104,7 +104,7 @@ async def fetch_with_retry(
 
 P = ParamSpec("P")
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 
 Source: TypeAlias = StrPath | Spec | Translator

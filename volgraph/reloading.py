@@ -10,7 +10,6 @@ The graph itself, its tasks, its gates and the servers at its top outlive each `
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import stat
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -41,6 +40,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Handover, LocalDisk, find_all, mirrors_in
 from volgraph.graph.graph import Origin, Warn
+from volgraph.graph.logs import get_logger
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import not_up
 from volgraph.graph.status.probe import query
@@ -55,7 +55,7 @@ from .sharing.control_socket import prepare_sharing
 from .spec_checks import dropped_parts, kept_names, secrets_of, spec_warnings, volume_change
 from .text import spec_words
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 COMMANDS_SECONDS = 10.0
 """How long a reload waits for heals and other commands. Calls continue in the meantime."""

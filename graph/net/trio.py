@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import errno
-import logging
 from collections.abc import Callable, Sequence
 
 import trio
 from trio import lowlevel
 
 from ..errors import fail
+from ..logs import get_logger
 from ..types import Buffer
 from .base import (
     RECEIVE_BYTES,
@@ -24,7 +24,7 @@ from .base import (
 )
 from .sockopts import drop_on_fork, is_path, keep_alive, listening, reset_if_self_connected, unregister_socket
 
-log = logging.getLogger("volgraph.network")
+log = get_logger("network")
 
 BACKLOG = 128
 

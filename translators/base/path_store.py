@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import errno
 import json
-import logging
 import os
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
@@ -50,6 +49,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph.admin import Diagnosable
+from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted, duration, size
 from volgraph.graph.running import CHANGING_FOPS, RunningChanges
 from volgraph.graph.status import Code, Impact, Problem
@@ -65,7 +65,7 @@ from ..storage.missed_changes import Parts
 R = TypeVar("R")
 P = TypeVar("P")
 
-log = logging.getLogger("volgraph.path_store")
+log = get_logger("path_store")
 
 PRIVATE = ".volgraph"
 INDEX, DATA, OWNER = f"{PRIVATE}/index", f"{PRIVATE}/data", f"{PRIVATE}/owner"

@@ -7,7 +7,6 @@ a more open directory of the same name, so such directories are restricted befor
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import stat
 from collections import defaultdict
@@ -16,13 +15,14 @@ from itertools import permutations
 
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, NewAttributes, Translator
 from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.logs import get_logger
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import Remedy, refusal
 
 from .access import GROUP_AND_OTHERS, Access
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 
 def restricted_mode(mode: int, others: Collection[int]) -> int:

@@ -12,6 +12,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import attrs
 
 from volgraph.graph import FOPS, ReadyReply, ReplyFuture, Translator, option
+from volgraph.graph.logs import get_logger
 from volgraph.graph.options import integer, one_of
 from volgraph.graph.types import Call, Fd, Gfid, Loc
 
@@ -20,7 +21,7 @@ from .fop_choice import fop_list
 R = TypeVar("R")
 P = ParamSpec("P")
 
-log = logging.getLogger("volgraph.trace")
+log = get_logger("trace")
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING}
 TEXT_MAX = 200

@@ -7,7 +7,6 @@ identifies the key that a child was encrypted with, and keeps the node offline u
 from __future__ import annotations
 
 import errno
-import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -47,13 +46,14 @@ from volgraph.graph import (
 )
 from volgraph.graph.admin import Diagnosable, Healable
 from volgraph.graph.healing import HealItem, HealReport, HealRequest
+from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted, path
 from volgraph.graph.status import Code, Impact, Problem, Remedy, refusal
 from volgraph.translators.base import BlockTransform, Files
 from volgraph.translators.common import encryption
 from volgraph.translators.common.encryption import FileKey, Key, Secret
 
-log = logging.getLogger("volgraph")
+log = get_logger("cipher")
 
 R = TypeVar("R")
 Fop = Callable[..., Awaitable[Any]]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -34,11 +33,12 @@ from volgraph.graph import (
     option,
     write_in_full,
 )
+from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted, size
 
 from .pass_through import OptIn
 
-log = logging.getLogger("volgraph.write-behind")
+log = get_logger("write-behind")
 
 IN_FLIGHT_MAX = 16
 """The number of concurrent writes per file. Later ones wait, and are merged if they are contiguous."""

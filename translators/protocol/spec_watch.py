@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import math
 from collections.abc import Sequence
 from typing import Any, ClassVar
@@ -37,6 +36,7 @@ from volgraph.graph import (
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import Diagnosable
 from volgraph.graph.graph import inherited_fops
+from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted
 from volgraph.graph.render import options_set
 from volgraph.graph.status import Impact, Problem, Remedy, remedies_of
@@ -53,7 +53,7 @@ from .client.xdata import WITH_KEYS, for_bricks, for_mirror
 from .wire import handshake
 from .wire.xdr import Reader
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 # --- validating and completing fetched specs --------------------------------------------------------------------------
 

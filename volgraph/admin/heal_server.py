@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import json
-import logging
 import math
 from collections.abc import Callable
 from weakref import WeakKeyDictionary
@@ -16,6 +15,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Finding
 from volgraph.graph.graph import Branch
 from volgraph.graph.healing import HealItem, HealReport, NamedPath
+from volgraph.graph.logs import get_logger
 from volgraph.graph.status import one_line
 from volgraph.graph.status.diagnosis import needs_decision
 from volgraph.graph.status.probe import status_of
@@ -27,7 +27,7 @@ from .encoding import report_as_json
 from .heal import heal
 from .subtrees import PAGE_BYTES, REPORT_BYTES_MAX, Request, about_volume, unavailable
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 POLL_SECONDS = 2.0
 ABANDONED_SECONDS = 30.0

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import errno
 import json
-import logging
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping
@@ -28,6 +27,7 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, State, Translator, 
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import Remote, find_all, mirrors_in
 from volgraph.graph.healing import HealCode, HealItem, HealReport, NamedPath
+from volgraph.graph.logs import get_logger
 from volgraph.graph.status.probe import status_behind
 from volgraph.graph.status.tree import Fields, NodeStatus, nodes_of, with_served
 from volgraph.graph.xdata import HEAL_KEY
@@ -35,7 +35,7 @@ from volgraph.graph.xdata import HEAL_KEY
 from .encoding import report_from_json
 from .health import leaves_of
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 RETRY_SECONDS = 0.01
 END_SECONDS = 1.0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import logging
 import math
 import shlex
 import shutil
@@ -17,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import anyio
 
 from volgraph.graph import Graph, Types
+from volgraph.graph.logs import get_logger
 from volgraph.graph.options import duration
 from volgraph.graph.translator import is_server
 from volgraph.volspec import SpecError
@@ -37,7 +37,7 @@ from .reload import run_service
 if TYPE_CHECKING:
     from ..daemon.daemon import Monitor, Plan
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 ABOUT = (
     "Replicas are healed when they come back online. Each outage, heal and conflict is logged. If"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import errno
-import logging
 import os
 import signal
 import sys
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import anyio
 
+from volgraph.graph.logs import get_logger
 from volgraph.graph.status import Remedy, refusal
 from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import SCHEME, not_found
@@ -23,7 +23,7 @@ from .common import EndedBySignal, add_command, complain, report, run
 if TYPE_CHECKING:
     from ..daemon.reloads import Runner
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 ABOUT = (
     "Each process reads its spec again, with the options that it was started with. Applications wait for a moment,"

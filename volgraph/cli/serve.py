@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import logging
 import os
 import signal
 import textwrap
@@ -13,6 +12,7 @@ import anyio
 
 from volgraph.graph import Graph
 from volgraph.graph.admin import Listening, Remote, find_all
+from volgraph.graph.logs import get_logger
 from volgraph.graph.redaction import redacted
 
 from ..opening import made_reloadable
@@ -20,7 +20,7 @@ from .common import UsageError, add_command, add_spec_options, linked, spec_opti
 from .keep import add_daemon_options, keeping
 from .reload import run_service
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 WARNING_CHARS_MAX = 250
 

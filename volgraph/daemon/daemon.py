@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 import socket
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING
 from volgraph.graph import Graph, Seams, State, Translator
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Listening, Membership, SelfHealing, find_all, members_of
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.status import Code, Remedy, one_line
 from volgraph.graph.status.diagnosis import causes, down_reason, quarantines, remedies_in
@@ -118,7 +118,7 @@ class ServiceManager:
 
 # --- running the tasks ------------------------------------------------------------------------------------------------
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 
 @frozen

@@ -35,6 +35,7 @@ from volgraph.graph import Gfid, Graph, ReplyFuture, Translator
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import SelfHealing
 from volgraph.graph.healing import Conflict, HealItem, HealReport
+from volgraph.graph.logs import get_logger, visible
 from volgraph.graph.status import SPEC, Problem, Remedy, SpecWords, hint, one_line
 from volgraph.graph.walk import fill_paths
 
@@ -42,7 +43,7 @@ from ..admin.health import LIST_CONFLICT_COPIES, LIST_CONFLICTS, conflict_copies
 from ..admin.pools import unknown_to_unify
 from ..admin.report import mirrors_up
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 
 def log_event(level: int, text: str, event: str, **facts: str) -> None:
@@ -92,17 +93,6 @@ def event_fields(record: logging.LogRecord) -> Mapping[str, str] | None:
     """Return the fields of an event, or None for any other record."""
     facts: Mapping[str, str] | None = getattr(record, "facts", None)
     return facts
-
-
-def visible(text: str) -> str:
-    """Escape unprintable characters, so that a file name can neither control the terminal nor split a log line."""
-    return "".join(char if char.isprintable() else _escape(char) for char in text)
-
-
-def _escape(char: str) -> str:
-    if "\udc80" <= char <= "\udcff":  # an undecodable byte (surrogateescape)
-        return f"\\x{ord(char) - 0xDC00:02x}"
-    return char.encode("unicode_escape").decode()
 
 
 class _TimestampFormatter(logging.Formatter):

@@ -11,7 +11,6 @@ import asyncio
 import errno
 import hashlib
 import json
-import logging
 import os
 import re
 import secrets
@@ -27,6 +26,7 @@ import anyio
 from volgraph.graph import Graph, State
 from volgraph.graph._attrs import frozen
 from volgraph.graph.graph import Origin, exported_volume
+from volgraph.graph.logs import get_logger
 from volgraph.graph.status import Code, Impact, Problem, Remedy, SpecWords, refusal
 from volgraph.graph.status.probe import with_problems
 from volgraph.graph.status.text import lines, other_notes, remedies_of
@@ -39,7 +39,7 @@ from ..admin import admin_of
 from ..admin.health import Health, judge
 from ..vfs.bricks import is_stopped, why_unresponsive
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 PREFIX = "volgraph-reload"
 NAME = re.compile(rf"@({PREFIX}-(\d+)-([0-9a-f]+)-([0-9a-f]+)-[0-9a-f]+)$".encode(), re.MULTILINE)

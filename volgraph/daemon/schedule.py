@@ -17,10 +17,11 @@ from volgraph.graph import Graph, State, Translator
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Healable, HealListener, SelfHealing, members_of, mirrors_in
 from volgraph.graph.healing import HealHistory, HealReport, HealRequest
+from volgraph.graph.logs import get_logger
 
 from .events import log_event
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 # --- scrubs -----------------------------------------------------------------------------------------------------------
 

@@ -31,6 +31,7 @@ from volgraph.graph import Buffer, Graph, ReplyFuture, Seams, State
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import SelfHealing, find_all
 from volgraph.graph.healing import Backlog
+from volgraph.graph.logs import get_logger, visible
 from volgraph.graph.net.base import Connection, Listener
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.status import Remedy, SpecWords
@@ -39,9 +40,9 @@ from volgraph.graph.status.text import with_remedies
 from volgraph.graph.status.tree import NodeStatus, nodes_of
 
 from ..admin.health import VERDICTS, Health, judge
-from .events import HealReporter, OpenConflict, event_fields, visible
+from .events import HealReporter, OpenConflict, event_fields
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 HEAD_BYTES_MAX = 8192
 CONNECTIONS_MAX = 64

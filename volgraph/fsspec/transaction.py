@@ -7,7 +7,6 @@ threads that zarr and dask run for it, but no other thread or task, whichever fi
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import sys
 import threading
@@ -26,6 +25,7 @@ from typing import Any, TypeAlias
 from fsspec.transaction import Transaction
 
 from volgraph.graph.errors import ReplicasDiffer
+from volgraph.graph.logs import get_logger
 
 from ..sync.volume import VolumeSync
 from .files import PendingWrite, close_all_layers, hidden_sibling
@@ -196,7 +196,7 @@ def _is_below(path: str, top: str) -> bool:
 
 Change: TypeAlias = PendingWrite | Removed
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 LEFTOVERS_SHOWN = 10
 """How many leftover hidden files a message lists. Files that need restoring are always listed."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import os
 import select
 import time
@@ -22,6 +21,7 @@ from typing import Any, TypeAlias
 from volgraph.graph import Buffer, ReplyFuture
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ReplicasDiffer, errno_of, is_outcome_unknown
+from volgraph.graph.logs import get_logger
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.tasks import resume
 from volgraph.graph.stalls import StallGuard
@@ -128,7 +128,7 @@ def answering(session: Session) -> dict[int, RequestHandler]:
 
 # --- the request loop -------------------------------------------------------------------------------------------------
 
-log = logging.getLogger("volgraph.mount")
+log = get_logger("mount")
 
 MESSAGE_BYTES_MAX = abi.WRITE_BYTES_MAX + 4096
 COPIED_BYTES_MAX = 64 << 10

@@ -7,7 +7,6 @@ flock(2) lock covers the whole file and is owned by the open file.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 from contextlib import suppress
 
@@ -15,6 +14,7 @@ import attrs
 
 from volgraph.graph import SEEK_DATA, SEEK_HOLE, Buffer, Call, Fd, Flock, LockCommand, LockType, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.logs import get_logger
 from volgraph.translators.storage.fd_locks import FdLocks
 
 from . import abi
@@ -24,7 +24,7 @@ from .session import Caller, Node, OpenFile, Session, SharedMemory
 
 # --- locks ------------------------------------------------------------------------------------------------------------
 
-log = logging.getLogger("volgraph.mount")
+log = get_logger("mount")
 
 
 @define(eq=False)

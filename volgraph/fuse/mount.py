@@ -27,6 +27,7 @@ import anyio.to_thread
 from volgraph.graph import NULL_GFID, Gfid, Graph, ObjectsChanged, ReplyFuture
 from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import subscribe_changes, unsubscribe_changes
+from volgraph.graph.logs import get_logger
 from volgraph.graph.net.sockopts import drop_on_fork, unregister_socket
 from volgraph.graph.runtime.futures import all_settled
 from volgraph.graph.runtime.seams import Pool
@@ -40,7 +41,7 @@ from .status import liveness_socket
 
 # --- kernel cache invalidation ----------------------------------------------------------------------------------------
 
-log = logging.getLogger("volgraph.mount")
+log = get_logger("mount")
 
 ANYTHING = (NULL_GFID, b"/")
 """Sentinel for "all objects". No real entry can have this name."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import logging
 import os
 import shutil
 import socket
@@ -19,6 +18,7 @@ from contextlib import suppress
 
 from volgraph.graph import Graph
 from volgraph.graph._attrs import frozen
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.mounts import unescaped
 from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import refusal, with_remedies
@@ -74,7 +74,7 @@ def real_path(directory: str) -> str:
 
 # --- mounting and unmounting ------------------------------------------------------------------------------------------
 
-log = logging.getLogger("volgraph.mount")
+log = get_logger("mount")
 
 DEVICE = "/dev/fuse"
 CONNECTIONS = "/sys/fs/fuse/connections"

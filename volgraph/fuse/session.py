@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import marshal
 import os
 import stat
@@ -31,6 +30,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.features import NO_OBJECT, PathQuery, resolve_cached
+from volgraph.graph.logs import get_logger
 from volgraph.volspec.errors import printable
 
 from ..text import SpecWords
@@ -560,7 +560,7 @@ class Session:
 # SIGBUS. So opening such a file for writing fails while another mount has it open for writing. A mount that only reads
 # the file cannot map it, because it uses direct I/O, for which the kernel refuses shared mappings.
 
-log = logging.getLogger("volgraph.mount")
+log = get_logger("mount")
 
 ENDINGS = (b"-shm", b"lock.mdb")
 GUARD = Flock(LockType.WRITE, abi.OFFSET_MAX - 1, 1)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -14,6 +13,7 @@ import anyio
 from volgraph.graph import Graph
 from volgraph.graph.admin import DiskBusy
 from volgraph.graph.graph import exported_volume
+from volgraph.graph.logs import get_logger
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import remedies_of, with_remedies
 
@@ -23,7 +23,7 @@ from .control_socket import prepare_sharing, start_listener
 from .plugins import warn_of_uncompared
 from .successor import Successor
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 FIRST_PAUSE_SECONDS = 0.005
 PAUSE_SECONDS_MAX = 0.1

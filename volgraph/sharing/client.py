@@ -13,7 +13,6 @@ import errno
 import fcntl
 import io
 import json
-import logging
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -43,6 +42,7 @@ from volgraph.graph import (
 from volgraph.graph.admin import Attached, DiskBusy
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import Warn, exported_volume
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Problem, Remedy, refusal
 from volgraph.graph.status.text import lines
@@ -60,7 +60,7 @@ from .remote_admin import RemoteAdmin
 from .rpc import RELOADED, STALE, Progress, ask, connect_to_owner
 from .successor import Successor, why_no_command
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 LOOK_AGAIN_SECONDS = 0.2
 SILENT_SECONDS = 3.0

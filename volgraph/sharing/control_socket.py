@@ -5,7 +5,6 @@ A process without clients pays only for the sockets: the server code is imported
 
 from __future__ import annotations
 
-import logging
 import os
 from contextlib import suppress
 from functools import partial
@@ -16,6 +15,7 @@ import anyio
 from volgraph.graph import Graph, State
 from volgraph.graph._attrs import define
 from volgraph.graph.admin import STATE_DIRECTORY, Handover, LocalDisk, find_all
+from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import Connection, Listener, Receiver
 from volgraph.graph.runtime.syscalls import runtime_dir
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from .server import ControlServer, ControlSession
 
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 HEAL_SECONDS = 5.0
 """How long clients wait for crash recovery after an owner was killed. Longer heals continue while they are served."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import ast
 import hashlib
 import inspect
-import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
@@ -21,6 +20,7 @@ import attrs
 from volgraph.graph import Option, Translator, options_of
 from volgraph.graph._attrs import define
 from volgraph.graph.class_checks import is_plugin, plugin_classes, source_of
+from volgraph.graph.logs import get_logger
 
 # --- plugin code ------------------------------------------------------------------------------------------------------
 # The source text is hashed, because bytecode differs between Python versions.
@@ -87,7 +87,7 @@ def _first_line(statement: ast.stmt) -> int:
 
 # --- plugin settings: options and the other arguments of __init__ -----------------------------------------------------
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 DIRECTORY_OPTION = "directory"
 """This option is compared as a location on disk, however the path is spelled."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import json
-import logging
 import math
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -18,6 +17,7 @@ from volgraph.graph import Event, Graph, Translator, children_first, fail
 from volgraph.graph.admin import Handover, LocalDisk, find_all
 from volgraph.graph.errors import errno_of
 from volgraph.graph.graph import Origin, exported_volume
+from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import Connection
 from volgraph.graph.status import one_line, remedies_of
 from volgraph.graph.status.text import cause_of
@@ -32,7 +32,7 @@ from .fingerprint import described
 from .requests import REQUESTS
 from .rpc import ASK, PART, PART_BYTES, PROGRAM, PROGRESS, RELOADED, STALE
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 
 def stale_replicas(mirrors: Mapping[Translator, Handover]) -> dict[str, Mapping[str, Sequence[str]]]:

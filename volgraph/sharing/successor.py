@@ -9,7 +9,6 @@ there would run its start-up code, which may open the volume.
 from __future__ import annotations
 
 import fcntl
-import logging
 import os
 import subprocess
 import sys
@@ -22,6 +21,7 @@ from volgraph.graph import Graph
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.graph import exported_volume
+from volgraph.graph.logs import get_logger
 from volgraph.graph.registry import installed_name
 from volgraph.volspec import Problem, Spec, SpecError
 
@@ -29,7 +29,7 @@ from ..vfs.bricks import bricks_of
 from .address import on_network_filesystem
 from .plugins import is_importable
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 LOCK_NAME = "volgraph.next"
 IDLE_SECONDS = 10

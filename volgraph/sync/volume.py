@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import io
-import logging
 import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator
@@ -16,6 +15,7 @@ from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, AnyStr, Literal, ParamSpec, TypeAlias, TypeVar, overload
 
 from volgraph.graph import Graph, State
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.status.tree import NodeStatus
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 TextMode: TypeAlias = Literal[
     "rt", "wt", "at", "xt", "r+t", "w+t", "a+t", "x+t", "rt+", "wt+", "at+", "xt+", "tr", "tw", "ta", "tx"

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import errno
 import itertools
-import logging
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import product
 from typing import Protocol, TypeAlias, TypeVar
@@ -23,6 +22,7 @@ from volgraph.graph import Call, Gfid, Iatt, Inodes, Outcome, Translator, Xdata,
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealReport
 from volgraph.graph.helpers import clocks_below
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.missed_changes import PreImage
@@ -415,7 +415,7 @@ class Replicas:
 # are already offline when the mirror is opened are reported by the code that opens it. Each log record carries
 # structured facts (see `volgraph.daemon.events`).
 
-log = logging.getLogger("volgraph")
+log = get_logger("afr")
 
 
 class OfflineLog:

@@ -7,7 +7,6 @@ are queried, as a file stays on its child when it is renamed or the volume grows
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import stat as mode_bits
 import time
@@ -32,6 +31,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import with_errno
 from volgraph.graph.features import PathHint, lookup_components, lookup_path
+from volgraph.graph.logs import get_logger
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import LINK_MODE, version_of
 
@@ -416,7 +416,7 @@ async def hinted_lookup(children: Children, call: Call, way: PathHint) -> Looked
 # before the name is removed, or it would reappear. One that was left by a client that crashed in a rename is deleted.
 # Any other may contain data that was written while a child or a replica was offline, so it is saved as a conflict copy.
 
-log = logging.getLogger("volgraph.distribute")
+log = get_logger("distribute")
 
 REPLACED_KEY = f"{OWN_PREFIX}.volgraph-replaced-by"
 """An xattr on a file that a rename is about to replace with a file on another child: the gfid of that file."""

@@ -6,7 +6,6 @@ disagree, it grants only what each of them grants. So pooling gives no user acce
 
 from __future__ import annotations
 
-import logging
 import os
 import stat
 from collections.abc import AsyncIterator, Collection, Iterable
@@ -17,6 +16,7 @@ from operator import and_
 import attrs
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Loc, LookedUp, NewAttributes, Translator, children_first
+from volgraph.graph.logs import get_logger
 from volgraph.translators.cluster.access import PUBLIC, Access
 from volgraph.translators.storage.permissions import ACCESS, DEFAULT
 
@@ -25,7 +25,7 @@ from .intents import locked
 from .members import Members
 from .ondisk import is_empty
 
-log = logging.getLogger("volgraph.unify")
+log = get_logger("unify")
 
 JOIN_LOCK = b".volgraph-access"
 """The entry lock in a directory that serializes joins. Its holder takes no other lock."""

@@ -11,7 +11,6 @@ what is done. So an entry is harmless if the operation failed, and replay is ide
 from __future__ import annotations
 
 import errno
-import logging
 import math
 import os
 import stat
@@ -43,6 +42,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.logs import get_logger
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.common.cluster import with_tag
@@ -412,7 +412,7 @@ async def _with_gfid(members: Members, child: Translator, loc: Loc, gfid: Gfid) 
 #
 # A file that was modified out of band after the backlog entry was written is never removed. `volgraph heal` reports it.
 
-log = logging.getLogger("volgraph.unify")
+log = get_logger("unify")
 
 TICK_NS = 20_000_000
 """The timestamps of two files on one machine may be out of order by this much."""

@@ -19,7 +19,6 @@ namespace writes its first number to all disks.
 
 from __future__ import annotations
 
-import logging
 import math
 import struct
 from collections.abc import Mapping, Sequence
@@ -29,12 +28,13 @@ import attrs
 
 from volgraph.graph import ROOT_LOC, Translator, Xdata, children_first
 from volgraph.graph._attrs import field, frozen
+from volgraph.graph.logs import get_logger
 from volgraph.translators.common.cluster import synced
 
 from .intents import membership_locked
 from .members import Members
 
-log = logging.getLogger("volgraph")
+log = get_logger("unify")
 
 FIRST_SECONDS = 2.0
 """Minimum delay from a change to the next advance. A process that exits sooner advances only once, on exit."""

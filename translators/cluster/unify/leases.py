@@ -14,7 +14,6 @@ to the data, and cannot write to an old location.
 from __future__ import annotations
 
 import errno
-import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
@@ -36,11 +35,12 @@ from volgraph.graph import (
     is_outcome_unknown,
 )
 from volgraph.graph._attrs import define
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.tasks import discard
 
 R = TypeVar("R")
 
-log = logging.getLogger("volgraph.unify")
+log = get_logger("unify")
 
 RETRY_SECONDS = 1.0
 """Minimum interval between attempts to take a lease that a migration holds."""

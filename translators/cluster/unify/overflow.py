@@ -7,7 +7,6 @@ cannot move, the caller gets the original error.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -19,6 +18,7 @@ import anyio.lowlevel
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Fd, Gfid, Iatt, Loc, Translator
 from volgraph.graph._attrs import define, field
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.logs import get_logger
 
 from .attrs import ABSENT
 from .backlog import is_at
@@ -30,7 +30,7 @@ from .scheduler import Scheduler
 
 R = TypeVar("R")
 
-log = logging.getLogger("volgraph.unify")
+log = get_logger("unify")
 
 RETRY_SECONDS = 30.0
 """How long a file stays after a failed move. Otherwise every write that fails might copy the whole file again."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Awaitable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
@@ -47,6 +46,7 @@ from volgraph.graph import (
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import MigrationProgress, MigrationReport
 from volgraph.graph.features import Features, PathQuery, Resolved, features_of, unresolved
+from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted
 from volgraph.graph.status import Impact, one_line
 from volgraph.graph.translator import as_node
@@ -86,7 +86,7 @@ from .under_afr import place_of_journal, raise_if_blaming
 
 R = TypeVar("R")
 
-log = logging.getLogger("volgraph.unify")
+log = get_logger("unify")
 
 INITIAL_STATE_SECONDS = 10.0
 """How long a unify waits for every member to report up or down before it reports its own state to its parents."""

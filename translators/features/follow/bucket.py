@@ -6,7 +6,6 @@ obstore's async calls need asyncio, so its blocking calls run on threads. It is 
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import queue
 import re
@@ -20,6 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 import attrs
 
 from volgraph.graph import ReplyFuture, SecretFile, Translator, fail
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Code, Remedy, refusal
 
@@ -27,7 +27,7 @@ from .target import PIECE_BYTES, RETRY_PAUSES, STAGING, Archived, KeyRefused, Me
 
 R = TypeVar("R")
 
-log = logging.getLogger("volgraph")
+log = get_logger("follow")
 
 PART_BYTES = 8 << 20
 """The largest object that is sent in one request, and the smallest part of a larger one."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import hashlib
-import logging
 import sqlite3
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
@@ -32,6 +31,7 @@ from volgraph.graph.admin import Diagnosable, Following
 from volgraph.graph.following import Lag, RestorePoint, RestoreProgress, RestoreReport, RestoreRequest
 from volgraph.graph.healing import HealItem, HealProgress, HealReport, HealRequest, NamedPath
 from volgraph.graph.helpers import STEP_NS
+from volgraph.graph.logs import get_logger
 from volgraph.graph.status import SPEC, Impact, Problem, Remedy, cause_of, one_line, remedies_of, with_remedies
 from volgraph.graph.status.text import duration, lag_text
 from volgraph.translators.common.encryption import Secret
@@ -47,7 +47,7 @@ from .state import SUMMARY_PREFIX, Summary
 from .store import EMPTIED, MAY_BE_DAMAGED, NOT_OWNER, RESTORE, TARGET_FULL, Store, text_of
 from .target import Target
 
-log = logging.getLogger("volgraph")
+log = get_logger("follow")
 
 POLL_SECONDS = 30.0
 """The pause between rounds while something is left that no change will wake the follower for."""

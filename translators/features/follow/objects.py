@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import errno
 import hashlib
-import logging
 import unicodedata
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
 
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.translators.common.encryption import Unsealer
 
@@ -23,7 +23,7 @@ from .helpers import Locks, paced, run_steps
 from .store import MARKER, OLD, OTHER, OTHER_KEY, UNINDEXED, Outdated, Store, bytes_of, old_key, own_key, sha256_in
 from .target import RESERVED, STAGING, Archived, KeyRefused, Metadata, Source
 
-log = logging.getLogger("volgraph")
+log = get_logger("follow")
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 DELETE_BATCH = 1000

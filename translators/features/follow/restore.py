@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import errno
 import hashlib
-import logging
 import os
 import stat
 from collections.abc import Awaitable, Callable, Iterator
@@ -23,6 +22,7 @@ import anyio
 from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Iatt, Loc, NewAttributes, State, Translator, fail, read_in_full
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.following import RestoreOutcome, RestoreProgress, RestoreReport, RestoreRequest
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, CONCURRENCY, Window, open_window, run_concurrently
 from volgraph.graph.sparse import write_sparse
 from volgraph.graph.status import SPEC, Remedy, refusal
@@ -37,7 +37,7 @@ from .store import META, TARGET_FULL, Outdated, Store, bytes_of
 from .target import PIECE_BYTES, TRANSFER_BYTES
 from .unreadable import UNREADABLE, Exists, UnreadableFiles, find_readable, save_as_conflict_copy
 
-log = logging.getLogger("volgraph")
+log = get_logger("follow")
 
 CLEANUP_SECONDS = 5.0
 NOT_PERMITTED = (errno.EPERM, errno.EACCES, errno.EOPNOTSUPP, errno.EINVAL, errno.E2BIG, errno.ERANGE)

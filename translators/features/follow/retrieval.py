@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import hashlib
-import logging
 import os
 import re
 import stat
@@ -23,6 +22,7 @@ from volgraph.graph.following import (
     RestoreReport,
     RestoreRequest,
 )
+from volgraph.graph.logs import get_logger
 from volgraph.graph.placement import placement_of
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import SPEC, Remedy, with_remedies
@@ -35,7 +35,7 @@ from .state import volume_id
 from .store import MARKER, META, OTHER, OTHER_KEY, Store, bytes_of, described_by, own_key
 from .target import RESERVED, Archived, Metadata
 
-log = logging.getLogger("volgraph")
+log = get_logger("follow")
 
 Write: TypeAlias = Callable[[bytes, int], Awaitable[object]]
 """Receives a piece of a file and its offset."""

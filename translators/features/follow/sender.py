@@ -7,7 +7,6 @@ version needs it. Nothing is remembered across a failure: the next round reads t
 from __future__ import annotations
 
 import errno
-import logging
 import math
 import operator
 import stat
@@ -16,6 +15,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import islice, takewhile
 
 from volgraph.graph import Call, Gfid, ReplyFuture, State, Translator, children_first
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Code, refusal
 from volgraph.graph.status.probe import query
@@ -43,7 +43,7 @@ from .store import (
 )
 from .target import PIECE_BYTES, TRANSFER_BYTES, KeyRefused
 
-log = logging.getLogger("volgraph")
+log = get_logger("follow")
 
 LARGE_CONCURRENCY = 4
 CYCLE_SECONDS = 10.0

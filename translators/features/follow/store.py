@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import errno
 import json
-import logging
 import re
 import stat
 import unicodedata
@@ -21,6 +20,7 @@ import anyio
 import attrs
 
 from volgraph.graph import Seams, SecretFile
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import SPEC, Code, Remedy, refusal
 from volgraph.graph.types import NAME_BYTES_MAX
@@ -31,7 +31,7 @@ from .helpers import paced, reason_of, run_steps
 from .history import UNKNOWN, Gap, History, Record, State, Stray, Version
 from .target import RESERVED, STAGING, Archived, Metadata, Target, source_of
 
-log = logging.getLogger("volgraph")
+log = get_logger("follow")
 
 T = TypeVar("T")
 

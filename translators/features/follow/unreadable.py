@@ -12,7 +12,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import time
 from contextlib import suppress
@@ -24,6 +23,7 @@ from volgraph.graph import Call, Fd, Iatt, Loc, Translator, children_first
 from volgraph.graph.admin import Checkable, Healable, find_all, mirrors_in
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 from volgraph.graph.healing import HealRequest, Resolution
+from volgraph.graph.logs import get_logger
 from volgraph.graph.status import Code
 from volgraph.graph.status.probe import query, status_of
 from volgraph.graph.status.tree import NodeStatus, nodes_of, with_served
@@ -31,7 +31,7 @@ from volgraph.translators.common.cluster import version_of
 
 from .helpers import look_up
 
-log = logging.getLogger("volgraph")
+log = get_logger("follow")
 
 UNREADABLE = frozenset((errno.EIO, errno.ENOTCONN, *DAMAGED))
 UNRESOLVED = "the volume may have several versions; resolve that with heal first"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import hashlib
-import logging
 import os
 import stat
 import zlib
@@ -64,6 +63,7 @@ from volgraph.graph import options as kinds
 from volgraph.graph.features import MESSAGE_BYTES, Features, HintedLoc, lookup_path
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.helpers import read_in_full
+from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted
 from volgraph.graph.xdata import APPEND_KEY, CONTENT_KEY, DRIFT_KEY
 from volgraph.translators.storage.base import check_offset
@@ -86,7 +86,7 @@ from .sizes import (
 
 R = TypeVar("R")
 
-log = logging.getLogger("volgraph.shard")
+log = get_logger("shard")
 
 WRITING = os.O_WRONLY | os.O_RDWR
 KEEP_SIZE = 1

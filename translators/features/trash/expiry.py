@@ -6,7 +6,6 @@ It runs as root in directories that users own, so it goes by gfids: a path could
 from __future__ import annotations
 
 import errno
-import logging
 import os
 from collections import Counter
 from collections.abc import AsyncGenerator, Sequence
@@ -16,12 +15,13 @@ from itertools import groupby
 import attrs
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Share, Space, Translator
+from volgraph.graph.logs import get_logger
 from volgraph.graph.walk import listing
 from volgraph.graph.xdata import HOLDER_KEY
 
 from .layout import BATCH_SECONDS, EXPIRED_KEY, ROOT, VERSION, batch_time, prefixes
 
-log = logging.getLogger("volgraph.trash")
+log = get_logger("trash")
 
 EXPIRY_SECONDS = 3600.0
 """The interval of expiry, and the age below which an item is removed for space only if the disk is full."""

@@ -42,6 +42,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph.admin import members_of
+from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted, OptionType, boolean, duration, share, size, text, words
 from volgraph.graph.sparse import SparseReader, write_sparse
 from volgraph.translators.base import Change, ChangeHook, Files
@@ -64,7 +65,7 @@ from .layout import (
     write_record,
 )
 
-log = logging.getLogger("volgraph.trash")
+log = get_logger("trash")
 
 K = TypeVar("K")
 R = TypeVar("R")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import math
 import os
 import re
@@ -65,6 +64,7 @@ from volgraph.graph.features import (
     lookup_components,
     unresolved,
 )
+from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted
 from volgraph.graph.placement import Outline, Outlined
 from volgraph.graph.runtime.seams import monotonic_here
@@ -103,7 +103,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 P = ParamSpec("P")
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 UNREACHABLE_ERRNOS = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN)
 """Errors other than `ConnectionError` and `TimeoutError` that mean that no server was reached."""

@@ -7,7 +7,6 @@ open, so that client's locks are released individually and its blocked requests 
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 from collections.abc import Callable, Collection, Sequence
@@ -17,6 +16,7 @@ from typing import Any
 
 from volgraph.graph import Call, EntryLockCommand, Flock, Gfid, Loc, LockCommand, LockType, Translator
 from volgraph.graph._attrs import define, field
+from volgraph.graph.logs import get_logger
 from volgraph.graph.status import Remedy, one_line
 from volgraph.graph.xdata import WITHDRAW_KEY
 
@@ -189,7 +189,7 @@ def _digest(client: str, owner: bytes) -> bytes:
 #
 # Application (fcntl) locks are not watched, because an application may hold them for as long as it likes.
 
-log = logging.getLogger("volgraph")
+log = get_logger()
 
 LONG_SECONDS = 3.0
 AGAIN_SECONDS = 60.0

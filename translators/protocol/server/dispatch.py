@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
@@ -26,6 +25,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import errno_of
+from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import Peer
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.tasks import Tasks
@@ -54,7 +54,7 @@ from .extensions import (
 from .fds import ServedFds
 from .lease import Lease, lock_status
 
-log = logging.getLogger("volgraph.server")
+log = get_logger("server")
 
 OUTSTANDING_MAX = 4096
 """Maximum number of in-flight calls per client.

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import errno
 import json
-import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -39,6 +38,7 @@ from volgraph.graph.admin import Checkable, Following, Healable, find_all
 from volgraph.graph.features import NO_OBJECT, PathQuery, Resolved, features_of, lookup_path, resolve
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.helpers import subscribe_changes, times_below, unsubscribe_changes
+from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import Connection
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.seams import Seams
@@ -197,7 +197,7 @@ def make_file(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[
 
 # --- batched path resolution and checked creates ----------------------------------------------------------------------
 
-log = logging.getLogger("volgraph.server")
+log = get_logger("server")
 
 
 class ResolveOwner(Protocol):

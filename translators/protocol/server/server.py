@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -34,6 +33,7 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import Listening
+from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import Connection, Listener, Receiver, Resolver
 from volgraph.graph.options import Converted
 from volgraph.graph.redaction import secret_options
@@ -59,7 +59,7 @@ from ..wire.handshake import PORT, SPEC_BYTES_MAX
 from ..wire.xdr import RECORD_BYTES_MAX
 from .session import Session
 
-log = logging.getLogger("volgraph.server")
+log = get_logger("server")
 
 CLIENTS_MAX = 2048
 CONNECTIONS_MAX = CLIENTS_MAX + 256

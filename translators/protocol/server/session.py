@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence
@@ -26,6 +25,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.features import Features, features_of
+from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import Connection
 from volgraph.graph.placement import outline_of
 from volgraph.graph.runtime.seams import Seams, monotonic_here
@@ -43,7 +43,7 @@ from .extensions import ChangeNotifier, heals_on_request
 from .fds import FDS_MAX
 from .lease import Lease
 
-log = logging.getLogger("volgraph.server")
+log = get_logger("server")
 
 SLICE_RECORDS_MAX = 64
 SLICE_SECONDS = 0.0005

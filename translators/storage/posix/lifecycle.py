@@ -7,7 +7,6 @@ ENOTCONN.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, suppress
@@ -32,6 +31,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph.admin import Diagnosable, LocalDisk
+from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted, Share, boolean, duration, one_of, path, uuid
 from volgraph.graph.running import RunningChanges
 from volgraph.graph.runtime.mounts import is_unplugged, may_hang
@@ -167,7 +167,7 @@ class Dispatch(Protocol):
     def __call__(self, fop: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[R]: ...
 
 
-log = logging.getLogger("volgraph.posix")
+log = get_logger("posix")
 
 _GONE = frozenset(
     (

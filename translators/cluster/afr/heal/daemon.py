@@ -7,7 +7,6 @@ the daemon makes several passes. An unexpected exception fails only the heal in 
 from __future__ import annotations
 
 import errno
-import logging
 import math
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -31,6 +30,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 from volgraph.graph.healing import Conflict, HealCode, HealItem, HealReport, NameChange, NamedPath
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import CONCURRENCY, run_concurrently
 
 from ..changelog import Kind
@@ -82,7 +82,7 @@ from .scrub import GROUP_MAX, bytes_to_read, can_overlap_comparisons, compare_gr
 from .service import HealService, OnHealed, ignore
 from .throttle import HealProgress, Throttle
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 R = TypeVar("R")
 

@@ -7,7 +7,6 @@ before they are overwritten. As far as possible, a file is healed completely or 
 from __future__ import annotations
 
 import errno
-import logging
 import math
 import os
 import stat
@@ -36,6 +35,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint, has_event_loop
 from volgraph.graph.xdata import XATTR_BARRIER_KEY
@@ -88,7 +88,7 @@ from .renames import require_same_name
 
 R = TypeVar("R")
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 LONG_BYTES = 16 << 20
 """The threshold for a large file. A slow USB stick takes a few seconds to write this much."""

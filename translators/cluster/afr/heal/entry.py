@@ -8,7 +8,6 @@ missing ones are put in place (see `EntryActions`). A damaged object counts neit
 from __future__ import annotations
 
 import errno
-import logging
 import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -22,6 +21,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.healing import Conflict
 from volgraph.graph.helpers import NO_FILES
+from volgraph.graph.logs import get_logger
 from volgraph.graph.replies import FILE
 from volgraph.graph.runtime.concurrency import CONCURRENCY, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
@@ -400,7 +400,7 @@ class Adoption:
 
 # --- healing a directory ----------------------------------------------------------------------------------------------
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 PROBLEMS_IN_MESSAGE = 5
 STEPS_PER_YIELD = 16

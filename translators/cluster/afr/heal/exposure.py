@@ -10,12 +10,12 @@ a heal copies an entry that was added out of band, each replica that is more ope
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import AsyncIterator
 
 from volgraph.graph import ROOT_GFID, Gfid, Loc, NewAttributes
 from volgraph.graph.helpers import NO_FILES
+from volgraph.graph.logs import get_logger
 from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.merge import restricted_mode
 
@@ -25,7 +25,7 @@ from ..scan import find_on, path_of_directory
 from .conflict_copies import set_attributes
 from .context import HealContext, HealDeferred
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 
 class WouldExpose(HealDeferred):

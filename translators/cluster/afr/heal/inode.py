@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 
 from volgraph.graph import Gfid, copies_below
+from volgraph.graph.logs import get_logger
 
 from ..changelog import Kind, clear, only
 from ..quorum import contents_of
@@ -153,7 +153,7 @@ async def clear_counters(healing: HealContext, kind: Kind) -> None:
 # Their counters say that other replicas lack them, but no directory entry refers to them, so their heal would stay
 # pending forever.
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 
 async def forget_moved_out_files(afr: ReplicaSet, run: Run, gfids: Iterable[Gfid]) -> list[Gfid]:

@@ -13,7 +13,6 @@ mirror deals with them through `LOST_KEY`:
 from __future__ import annotations
 
 import errno
-import logging
 import os
 from collections.abc import Sequence
 from contextlib import suppress
@@ -23,6 +22,7 @@ from anyio.lowlevel import checkpoint
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, children_first, fan_out
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Checkable, Finding, find_all
+from volgraph.graph.logs import get_logger
 from volgraph.graph.status import SPEC, Remedy, one_line, refusal, remedies_of
 from volgraph.graph.xdata import LOST_KEY
 from volgraph.translators.common.cluster import fetch_remembered, may_have_served_pool
@@ -37,7 +37,7 @@ from ..quorum import Copy, file_arbiters
 from ..read.inspection import ABSENT, copies_of, look
 from ..replica_set import ReplicaSet
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 SYMLINK_BYTES_MAX = 65536
 

@@ -13,7 +13,6 @@ Once nothing remains to heal, the unclean children are marked as trusted again.
 from __future__ import annotations
 
 import errno
-import logging
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
@@ -35,6 +34,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.graph import own_nodes
+from volgraph.graph.logs import get_logger
 from volgraph.graph.xdata import ENCODED_KEY, SUSPECT_KEY
 
 from ..changelog import Changelog, Kind, about, clear, flag, only
@@ -47,7 +47,7 @@ from ..scan import visit_objects
 from .compare import compare_bytes, device, keep_keys_from_above, own_xattrs, targets, without_dirty_flags
 from .context import HealContext
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 TRUSTED = b"0"
 """The value of `SUSPECT_KEY` that clears the unclean state when it is set on a brick's root."""

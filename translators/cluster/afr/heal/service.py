@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import math
 import os
 from abc import ABC, abstractmethod
@@ -21,6 +20,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealItem, HealReport
+from volgraph.graph.logs import get_logger
 
 from ..reconcile.policy import Policy
 from ..replica_set import ReplicaSet
@@ -37,7 +37,7 @@ from .throttle import HealProgress, Throttle
 # mount would disappear, and later writes would land on the file system below it. So it becomes an error of that heal,
 # with a one-line message for the operator and the traceback in the log.
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 
 @define(eq=False)

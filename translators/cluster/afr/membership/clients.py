@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import logging
 import os
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
@@ -22,6 +21,7 @@ from pathlib import Path
 from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, Translator, children_first
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Remote, find_all
+from volgraph.graph.logs import get_logger
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.runtime.syscalls import folder_of, runtime_dir
 from volgraph.graph.status import Code, Remedy, one_line, refusal
@@ -42,7 +42,7 @@ from ..superblock import NO_ID, Identity
 # - Removing a replica. One that an old spec omits looks lost. If it were removed while other clients use it, it would
 #   be rejected along with their latest changes. Removal is refused while another client knows it.
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 
 def registration_keys(afr: ReplicaSet, child: int, identity: Identity | None) -> Iterator[str]:

@@ -16,7 +16,6 @@ cluster: some of its children may still be up and hold their locks, so the fence
 from __future__ import annotations
 
 import errno
-import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterator, KeysView, Mapping, Sequence
 from contextlib import contextmanager
@@ -40,6 +39,7 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.seams import Clock
 
 from ..locks.internal import Lock
@@ -50,7 +50,7 @@ from ..txn.runner import Phase, Wait
 R = TypeVar("R")
 P = ParamSpec("P")
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 POLL_SECONDS = 0.01
 

@@ -27,13 +27,13 @@ it for them. GlusterFS bricks have no generation numbers.
 from __future__ import annotations
 
 import errno
-import logging
 import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol
 
 from volgraph.graph import Call, XattropKind, children_first, fail
+from volgraph.graph.logs import get_logger
 from volgraph.translators.common.cluster import INTERNAL_PID, synced
 
 from ..journal import Support, journal_support
@@ -42,7 +42,7 @@ from ..replica_set import ReplicaSet
 from ..superblock import NO_ID, Identity, Superblock, extend_solo_runs, in_solo_run
 from .state import Member, Sighting
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 FIRST_SECONDS = 2.0
 """The minimum delay from a change to the next generation. A shorter-lived client advances only once, at exit."""

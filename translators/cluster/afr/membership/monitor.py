@@ -8,7 +8,6 @@ none has a UUID, this is the first use and UUIDs are assigned. That happens only
 from __future__ import annotations
 
 import errno
-import logging
 import os
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -34,6 +33,7 @@ from volgraph.graph import (
 from volgraph.graph import State as Link
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import with_errno
+from volgraph.graph.logs import get_logger
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.cluster import INTERNAL_PID, NEVER_SYNCED, REFUSALS
@@ -50,7 +50,7 @@ from .generations import Generations
 from .mode import conflict_of, is_empty
 from .state import FAULTS, Admission, Event, Member, Reject, Rejection, State
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 STARTUP_WAIT_SECONDS = 2.0
 """How long admission waits at startup for a child that has not replied."""

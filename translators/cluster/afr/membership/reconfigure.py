@@ -10,7 +10,6 @@ killed partway, the command must be run again.
 from __future__ import annotations
 
 import errno
-import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -22,6 +21,7 @@ from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Remote, find
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.helpers import entries_of as list_entries
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.graph.status.diagnosis import causes, diagnose
@@ -55,7 +55,7 @@ from .monitor import MembershipMonitor
 from .outdated import OlderDisk, ResyncMarkers, last_use
 from .state import Member, Reject, State
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 # --- empty replicas ---------------------------------------------------------------------------------------------------
 

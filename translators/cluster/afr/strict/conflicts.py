@@ -7,7 +7,6 @@ clean copies differ, after bit rot or an out-of-band edit.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import stat
 from collections.abc import Sequence
@@ -15,6 +14,7 @@ from contextlib import suppress
 
 from volgraph.graph import Fd, Iatt, Loc, NewAttributes, fail
 from volgraph.graph.healing import Resolution
+from volgraph.graph.logs import get_logger
 from volgraph.graph.sparse import copy_sparse
 
 from ..heal.compare import compare_bytes
@@ -24,7 +24,7 @@ from ..replica_set import ReplicaSet
 from ..scan import GfidLocator, find_on
 from .survey import Survey, names
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 
 async def choose_source(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import stat as mode_bits
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing, suppress
@@ -13,6 +12,7 @@ from typing import NamedTuple
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, XattropKind, fail
 from volgraph.graph.helpers import entries_of, read_in_full
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import open_window, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.sparse import next_data
@@ -29,7 +29,7 @@ from .holds import DIRTY_KEY, ONE, Hold, QuorumLost, ask_each, inspecting, seen_
 from .rules import Action, Record
 from .transaction import Transaction
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 BLOCK_BYTES = 256 << 10
 BLOCKS_IN_FLIGHT = 8

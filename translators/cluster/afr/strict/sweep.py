@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import errno
-import logging
 from collections.abc import Awaitable, Collection, Mapping
 from functools import partial
 from typing import TypeAlias
 
 from volgraph.graph import ROOT_GFID, Entry, Fd, Gfid, Loc, ReplyFuture
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY
 
@@ -22,7 +22,7 @@ from .holds import Seen, ask_each, inspecting
 from .recovery import Recovery
 from .transaction import Holds, Transaction
 
-log = logging.getLogger("volgraph.afr")
+log = get_logger("afr")
 
 Parked: TypeAlias = dict[Gfid, dict[int, Entry]]
 """The entries of the parking directories, by object and replica."""

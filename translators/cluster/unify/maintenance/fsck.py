@@ -11,7 +11,6 @@ by the heal of a mirror child are always adopted, as the operator has to see the
 from __future__ import annotations
 
 import errno
-import logging
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -22,6 +21,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Finding
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.logs import get_logger
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, remedies_of
@@ -74,7 +74,7 @@ from .adopt import (
 )
 from .migrate import Difference, clear_staging, difference, sole_migration
 
-log = logging.getLogger("volgraph.unify")
+log = get_logger("unify")
 
 WALKS_MAX = 4
 """Maximum number of walks. A walk is repeated after it moved directories, but clients may keep renaming them."""

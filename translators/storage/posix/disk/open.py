@@ -7,7 +7,6 @@ belongs to another user, and one that was copied from another disk.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import stat as mode_bits
 from collections import deque
@@ -16,6 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from volgraph.graph import ROOT_GFID, Gfid
+from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import name_of_user
 from volgraph.graph.runtime.mounts import kind_of, splits_hard_links
 from volgraph.graph.runtime.syscalls import Disk
@@ -117,7 +117,7 @@ def _give(disk: Disk, fd: int, owner: tuple[int, int], above: str = "") -> None:
 
 # --- opening and format checks ----------------------------------------------------------------------------------------
 
-log = logging.getLogger("volgraph.posix")
+log = get_logger("posix")
 
 MODE_FILE = b"volgraph.metadata"
 """The file that records the brick's metadata mode: `xattr` or `sidecar`."""

@@ -20,7 +20,6 @@ as a changed name.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import struct
 from collections.abc import Callable, Container, Iterable
@@ -30,6 +29,7 @@ from typing import TYPE_CHECKING, Any
 
 from volgraph.graph import NULL_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.common.baseline import Baseline
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, TAG_LENGTH, UNKNOWN, PreImage, is_replica_tag
@@ -227,7 +227,7 @@ CREATE INDEX IF NOT EXISTS followed ON files (followed) WHERE followed > 0;
 """
 
 
-log = logging.getLogger("volgraph.posix")
+log = get_logger("posix")
 
 
 @define(eq=False)

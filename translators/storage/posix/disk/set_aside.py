@@ -7,7 +7,6 @@ removes it from there.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import time
 from contextlib import ExitStack, suppress
@@ -15,6 +14,7 @@ from typing import Protocol
 
 from volgraph.graph import NULL_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.logs import get_logger
 from volgraph.graph.xdata import CHANGED
 
 from .handles import sync_directory
@@ -22,7 +22,7 @@ from .parking import Parking, ParkingBrick
 from .paths import NOWHERE, READ_DIRECTORY, Found, link_to
 from .records import StampTable
 
-log = logging.getLogger("volgraph.posix")
+log = get_logger("posix")
 
 DIRECTORY = b"volgraph.set-aside"
 COPY_BYTES = 1 << 20

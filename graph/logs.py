@@ -1,0 +1,75 @@
+"""Logging: the `volgraph.*` loggers, and the log of suppressed errors.
+
+| level | contents |
+|---|---|
+| WARNING | what needs the operator's attention |
+| INFO | each change of a replica's state, and each decision that overwrites or removes a copy, with its reason |
+| DEBUG | the other heals, and suppressed errors |
+
+A message may contain file names and a peer's text, because the loggers escape it. It must never contain file contents,
+xattr values or secrets.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from types import FrameType
+
+
+def get_logger(area: str = "") -> logging.Logger:
+    """Return the logger `volgraph.AREA`, or `volgraph` itself. Its messages reach every handler escaped."""
+    log = logging.getLogger(f"volgraph.{area}" if area else "volgraph")
+    log.addFilter(_escape_message)  # on each logger, because filters are not inherited
+    return log
+
+
+def _escape_message(record: logging.LogRecord) -> bool:
+    try:
+        message = record.getMessage()
+    except (TypeError, ValueError):
+        return True  # the handler reports a bad format, which must not fail the caller
+    if not message.isprintable():
+        record.msg, record.args = visible(message), ()
+    return True
+
+
+def visible(text: str) -> str:
+    """Escape unprintable characters, so that a file name can neither control the terminal nor split a log line."""
+    return "".join(char if char.isprintable() else _escape(char) for char in text)
+
+
+def _escape(char: str) -> str:
+    if "\udc80" <= char <= "\udcff":  # an undecodable byte (surrogateescape)
+        return f"\\x{ord(char) - 0xDC00:02x}"
+    return char.encode("unicode_escape").decode()
+
+
+class ignoring:
+    """Like `contextlib.suppress(OSError)`, but log the error at DEBUG. If errnos are given, suppress only those."""
+
+    __slots__ = ("_errnos", "_log")
+
+    def __init__(self, log: logging.Logger, *errnos: int) -> None:
+        self._log = log
+        self._errnos = errnos
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if not isinstance(error, OSError) or (self._errnos and error.errno not in self._errnos):
+            return False
+        _log_ignored(self._log, error, sys._getframe(1))
+        return True
+
+
+def log_ignored(log: logging.Logger, error: BaseException) -> None:
+    """Log at DEBUG that the calling function continues despite `error`."""
+    _log_ignored(log, error, sys._getframe(1))
+
+
+def _log_ignored(log: logging.Logger, error: BaseException, caller: FrameType) -> None:
+    if log.isEnabledFor(logging.DEBUG):
+        module = caller.f_globals.get("__name__", "").rpartition(".")[2]
+        log.debug("%s.%s ignores an error: %s", module, caller.f_code.co_qualname, str(error), stacklevel=3)
