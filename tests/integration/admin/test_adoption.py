@@ -92,7 +92,7 @@ def accesses(draw):
 
 
 @given(accesses(), accesses())
-def test_joined_permissions_grant_nobody_more_than_either(one, other):
+def test_intersected_permissions_never_grant_more_than_either_input(one, other):
     def grants(each, uid, groups, wanted):
         acl = acls.parse(each.acl) if each.acl and each.mode & 0o070 else entries(each.mode)
         return acls.permitted(acl, uid, frozenset(groups), each.uid, each.gid, wanted)
@@ -120,7 +120,7 @@ def test_new_and_rebuilt_namespaces_keep_permissions_and_mtimes():
 
 
 @pytest.mark.parametrize("mode", [0o700, 0o755, 0o1777])
-def test_init_gives_a_pool_of_empty_disks_their_mode(mode):
+def test_new_pool_inherits_mode_of_its_empty_disks(mode):
     for name in "ab":
         directory(name, mode)
     assert command("init", "--pool", "p.vol", "a", "b").returncode == 0
@@ -158,7 +158,7 @@ def test_directory_grants_only_what_every_disk_grants(disks, joins_later, owner,
     assert "0755" in caplog.text
 
 
-def test_rebuild_keeps_a_directory_private_that_one_disk_has_as_public():
+def test_namespace_rebuild_keeps_directory_private_despite_one_public_disk():
     directory("b/d", 0o700, "f")
     adopt(pool())
     os.chmod("a/d", 0o755)
@@ -181,7 +181,7 @@ def test_clients_do_not_widen_a_disk_that_awaits_adoption():
 
 @pytest.mark.parametrize("disks", ["ab", "ba"])
 @pytest.mark.parametrize("joins_later", [False, True])
-def test_both_files_of_one_name_are_kept(disks, joins_later):
+def test_adoption_keeps_both_files_with_the_same_name(disks, joins_later):
     for name, text in (("a", "one\n"), ("b", "one\ntwo\n")):
         directory(name)
         Path(name, "keys").write_text(text)
@@ -225,7 +225,7 @@ async def test_adoption_of_one_path_leaves_the_rest_unfinished():
 
 @pytest.mark.anyio
 @pytest.mark.virtual_time
-async def test_adoption_killed_at_any_fop_is_reported_and_resumes_with_the_same_permissions():
+async def test_interrupted_adoption_is_reported_and_resumes_with_same_permissions():
     def opened(disks, plan):
         stores = zip("nab", (disks.namespace, *disks.children), strict=True)
         namespace, *children = [Gate(name, [Memory(f"{name}-disk", store=store)], plan=plan) for name, store in stores]
@@ -256,7 +256,7 @@ async def test_adoption_killed_at_any_fop_is_reported_and_resumes_with_the_same_
 @pytest.mark.anyio
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("how", [{"change": False}, {}, {"adopt": True}])
-async def test_check_beside_a_client_finds_nothing(how):
+async def test_pool_check_finds_nothing_during_concurrent_changes(how):
     async def churn(top):
         for _ in range(25):
             await vol.makedirs(f"{top}/d")
@@ -308,7 +308,7 @@ async def test_clients_and_checks_work_while_the_backlog_is_replayed():
 @pytest.mark.anyio
 @pytest.mark.parametrize("is_remote", [False, True])
 @pytest.mark.parametrize(("target", "adopts"), [("/moved", True), ("/new/moved", True), ("/d/moved", False)])
-async def test_adoption_covers_a_directory_that_moves_at_any_step(target, is_remote, adopts, monkeypatch, tmp_path):
+async def test_adoption_covers_directory_renamed_at_any_step(target, is_remote, adopts, monkeypatch, tmp_path):
     async def step(check):
         if next(steps) == when:
             with monkeypatch.context() as patch:

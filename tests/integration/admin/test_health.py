@@ -74,7 +74,7 @@ def disks(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def over(disks: Path) -> Afr:
+def mirror_on(disks: Path) -> Afr:
     return disk_mirror(disks / "a", disks / "b", self_heal_daemon=False)
 
 
@@ -82,43 +82,41 @@ def over(disks: Path) -> Afr:
 
 
 @pytest.mark.anyio
-async def test_a_mirror_is_healthy_then_loses_a_copy_then_is_behind_then_healed(
-    disks: Path, anyio_backend: str
-) -> None:
-    async with volgraph.open(over(disks)) as vol:
+async def test_mirror_health_tracks_outage_return_and_heal(disks: Path, anyio_backend: str) -> None:
+    async with volgraph.open(mirror_on(disks)) as vol:
         await vol.write_bytes("/f", b"1")
         healthy = await vol.health("m.vol")
-    (disks / "b").rename(disks / "away")
-    async with volgraph.open(over(disks)) as vol:
+    (disks / "b").rename(disks / "offline")
+    async with volgraph.open(mirror_on(disks)) as vol:
         await vol.write_bytes("/f", b"22")
-        away = await vol.health("m.vol")
-    (disks / "away").rename(disks / "b")
-    async with volgraph.open(over(disks)) as vol:
+        degraded = await vol.health("m.vol")
+    (disks / "offline").rename(disks / "b")
+    async with volgraph.open(mirror_on(disks)) as vol:
         behind = await health_of(vol.graph, "m.vol")
         await vol.heal()
         healed = await vol.health("m.vol")
 
     assert (healthy.verdict, healthy.sentence, healthy.commands) == ("healthy", "healthy", ())
-    assert away.verdict == "degraded"
-    assert (findings(away), commands(away)) == ([("offline", "b")], [HEAL])
+    assert degraded.verdict == "degraded"
+    assert (findings(degraded), commands(degraded)) == ([("offline", "b")], [HEAL])
     assert (findings(behind), commands(behind)) == ([("stale", "b")], [HEAL])
     assert healed.verdict == "healthy"
-    for each in (healthy, away, behind, healed):
+    for each in (healthy, degraded, behind, healed):
         assert Health.from_json(json.loads(json.dumps(each.as_json()))) == each
 
 
 @pytest.mark.anyio
-async def test_a_conflict_comes_first_and_is_listed_by_a_command(disks: Path, anyio_backend: str) -> None:
-    async with volgraph.open(over(disks)) as vol:
+async def test_conflict_sets_verdict_and_suggests_heal_info(disks: Path, anyio_backend: str) -> None:
+    async with volgraph.open(mirror_on(disks)) as vol:
         await vol.write_bytes("/f", b"of both")
     for absent, text in (("b", b"of a"), ("a", b"of b, later")):
-        (disks / absent).rename(disks / "away")
-        top = over(disks)
+        (disks / absent).rename(disks / "offline")
+        top = mirror_on(disks)
         top.quorum_type = "none"
         async with volgraph.open(top) as vol:
             await vol.write_bytes("/f", text)
-        (disks / "away").rename(disks / absent)
-    async with volgraph.open(over(disks)) as vol:
+        (disks / "offline").rename(disks / absent)
+    async with volgraph.open(mirror_on(disks)) as vol:
         health = await vol.health("m.vol")
 
     assert health.verdict == "conflicts"
@@ -127,26 +125,24 @@ async def test_a_conflict_comes_first_and_is_listed_by_a_command(disks: Path, an
 
 
 @pytest.mark.anyio
-async def test_two_objects_at_one_name_are_a_conflict_and_nothing_that_a_copy_misses(
-    disks: Path, anyio_backend: str
-) -> None:
-    async with volgraph.open(over(disks)) as vol:
+async def test_entry_conflict_is_not_counted_as_stale_replica(disks: Path, anyio_backend: str) -> None:
+    async with volgraph.open(mirror_on(disks)) as vol:
         await vol.mkdir("/d")
     for absent, path in (("b", "/d/only-on-a"), ("b", "/d/f"), ("a", "/d/f")):
-        (disks / absent).rename(disks / "away")
-        top = over(disks)
+        (disks / absent).rename(disks / "offline")
+        top = mirror_on(disks)
         top.quorum_type = "none"
         async with volgraph.open(top) as vol:
             await vol.write_bytes(path, f"without {absent}".encode())
-        (disks / "away").rename(disks / absent)
-    async with volgraph.open(over(disks)) as vol:
+        (disks / "offline").rename(disks / absent)
+    async with volgraph.open(mirror_on(disks)) as vol:
         before = await vol.health("m.vol")
         await vol.heal()
         healed = await vol.health("m.vol")
         await vol.pending()
         listed = vol.status()
         await vol.heal("/d/f", resolve="source=a")
-        decided = await vol.health("m.vol")
+        resolved = await vol.health("m.vol")
 
     assert findings(before) == [("conflicts", "mirror"), ("stale", "b")]
     assert (before.tree.conflicts, before.tree.children[1].misses) == (1, 1)
@@ -154,61 +150,61 @@ async def test_two_objects_at_one_name_are_a_conflict_and_nothing_that_a_copy_mi
     assert (healed.sentence, healed.tree.pending) == ("1 conflict", 1)
     assert commands(healed) == ["volgraph heal --info m.vol"]
     assert (listed.conflicts, listed.pending) == (1, 1)
-    assert decided.verdict == "healthy"
+    assert resolved.verdict == "healthy"
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("first", ["a look", "a heal"])
-async def test_a_file_against_a_folder_is_one_conflict_with_all_that_is_in_the_folder(
-    disks: Path, first: str, anyio_backend: str
-) -> None:
-    async with volgraph.open(over(disks)) as vol:
+@pytest.mark.parametrize("first", ["read", "heal"])
+async def test_file_versus_directory_tree_counts_as_one_conflict(disks: Path, first: str, anyio_backend: str) -> None:
+    async with volgraph.open(mirror_on(disks)) as vol:
         await vol.write_bytes("/old", b"old")
-    (disks / "b").rename(disks / "away")
-    async with volgraph.open(over(disks)) as vol:
+    (disks / "b").rename(disks / "offline")
+    async with volgraph.open(mirror_on(disks)) as vol:
         await vol.unlink("/old")
-    (disks / "away").rename(disks / "b")
+    (disks / "offline").rename(disks / "b")
     (disks / "a/x").write_text("a file")
     (disks / "b/x/below").mkdir(parents=True)
     (disks / "b/x/below/photo").write_text("photo")
-    async with volgraph.open(over(disks)) as vol:
-        if first == "a look":
+    async with volgraph.open(mirror_on(disks)) as vol:
+        if first == "read":
             with pytest.raises(OSError, match="heal --info"):
                 await vol.read_bytes("/x")
         report = await vol.heal()
         healed, listed = await vol.health("m.vol"), await vol.pending()
         await vol.heal("/x", resolve="source=b")
-        decided = await vol.health("m.vol")
+        resolved = await vol.health("m.vol")
 
     for each in (report, listed):
         assert (each.pending, each.failed) == ([], [])
         assert [conflict.name for item in each.split_brain for conflict in item.conflicts] == [b"x"]
     assert (healed.sentence, commands(healed)) == ("1 conflict", ["volgraph heal --info m.vol"])
-    assert decided.verdict == "healthy"
+    assert resolved.verdict == "healthy"
 
 
 @pytest.mark.both_loops
 @pytest.mark.anyio
-async def test_a_client_sees_the_copies_behind_its_server(anyio_backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_health_includes_replicas_behind_its_server(
+    anyio_backend: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("volgraph.translators.protocol.server.extensions.FRESH_SECONDS", 0)
     network, disks = (
         SimNetwork(seed=1, delay=(0.0, 0.0)),
         [FaultInjector(name, [Memory(f"{name}-disk")]) for name in "ab"],
     )
     server = Server("server", (Afr("mirror", disks),), listen_port=1, auth={"mirror": "*"})
-    far = Client("far", remote_host="server", remote_port=1, remote_subvolume="mirror")
+    remote = Client("far", remote_host="server", remote_port=1, remote_subvolume="mirror")
     async with (
         Graph(server, Seams(network=network.at("server"))),
-        volgraph.open(far, seams=Seams(network=network.at("client"))) as vol,
+        volgraph.open(remote, seams=Seams(network=network.at("client"))) as vol,
     ):
         await vol.write_bytes("/f", b"1")
-        well = await vol.health("m.vol")
+        healthy = await vol.health("m.vol")
         disks[1].go_down()
         health = await vol.health("m.vol")
 
-    assert well.verdict == "healthy"
-    assert well.tree.behind is not None
-    assert [copy.name for copy in well.tree.behind.children] == ["a", "b"]
+    assert healthy.verdict == "healthy"
+    assert healthy.tree.behind is not None
+    assert [copy.name for copy in healthy.tree.behind.children] == ["a", "b"]
     assert (findings(health), commands(health)) == ([("offline", "b")], [HEAL])
     assert health.tree.behind.children[1].away_since is not None
     assert [line.split(" (")[0] for line in str(health.tree).splitlines()[:5]] == [
@@ -220,7 +216,7 @@ async def test_a_client_sees_the_copies_behind_its_server(anyio_backend: str, mo
 # --- the verdict -----------------------------------------------------------------------------------------------------
 
 
-def test_the_most_severe_finding_gives_the_verdict_and_comes_first() -> None:
+def test_most_severe_finding_sets_verdict_and_comes_first() -> None:
     healing = mirror(brick("a"), brick("b", misses=58), pending=58, progress=HealProgress(42, 100, 170.0))
     conflicts = mirror(brick("a"), offline("b"), conflicts=2, pending=2)
     down = mirror(offline("a"), offline("b"), state="down", reason="no quorum")
@@ -243,7 +239,7 @@ def test_the_most_severe_finding_gives_the_verdict_and_comes_first() -> None:
         (offline("a"), "down: "),
     ],
 )
-def test_the_first_words_of_each_verdict_are_stable(tree: NodeStatus, start: str) -> None:
+def test_first_words_of_each_verdict_are_stable(tree: NodeStatus, start: str) -> None:
     assert judged(tree).sentence.startswith(start)
     assert str(judged(tree)).startswith(start)
 
@@ -257,11 +253,11 @@ def test_the_first_words_of_each_verdict_are_stable(tree: NodeStatus, start: str
         (Code.MISCONFIGURED, [STATUS]),
     ],
 )
-def test_the_next_step_for_an_offline_replica_depends_on_the_cause(code: Code, expected: list[str]) -> None:
+def test_offline_replica_hint_depends_on_the_cause(code: Code, expected: list[str]) -> None:
     assert commands(judged(mirror(brick("a"), offline("b", code)))) == expected
 
 
-def test_the_remedy_of_a_brick_precedes_the_heal_and_rises_through_a_cluster_that_is_down() -> None:
+def test_brick_remedy_precedes_heal_and_propagates_through_down_cluster() -> None:
     dead = offline("b", "brick-stopped", Remedy("to start it", ("gluster", "volume", "start", "photos", "force")))
     pair = attrs.evolve(mirror(dead, state="down", reason="no quorum"), name="pair")
 
@@ -269,14 +265,14 @@ def test_the_remedy_of_a_brick_precedes_the_heal_and_rises_through_a_cluster_tha
     assert commands(judged(pool(brick("a"), pair))) == ["gluster volume start photos force"]
 
 
-def test_a_forgotten_replica_is_accepted_and_neither_started_nor_healed() -> None:
+def test_forgotten_replica_gets_only_the_accept_hint() -> None:
     forgotten = quarantined(unreachable("b"), Code.FORGOTTEN, accept("b"))
 
     for state in ("up", "down"):
         assert commands(judged(mirror(brick("a"), forgotten, state=state))) == ["volgraph accept m.vol b"]
 
 
-def test_a_mirror_without_quorum_offers_to_forget_a_dead_server_only_if_a_replica_is_active() -> None:
+def test_forget_hint_without_quorum_requires_an_active_replica() -> None:
     down = mirror(brick("a"), unreachable("b"), unreachable("c"), state="down")
     forget = [f"volgraph forget m.vol {name}" for name in "bc"]
 
@@ -284,7 +280,7 @@ def test_a_mirror_without_quorum_offers_to_forget_a_dead_server_only_if_a_replic
     assert commands(judged(mirror(*down.children[1:], state="down"))) == ["volgraph serve SPEC"]
 
 
-def test_a_mirror_that_is_down_offers_to_copy_from_a_read_only_disk_but_not_to_free_space() -> None:
+def test_down_mirror_suggests_read_only_rescue_but_not_freeing_space() -> None:
     def offered(last: NodeStatus) -> list[str]:
         return commands(judged(mirror(offline("a"), last, state="down")))
 
@@ -292,7 +288,7 @@ def test_a_mirror_that_is_down_offers_to_copy_from_a_read_only_disk_but_not_to_f
     assert offered(brick("b", Code.FULL)) == []
 
 
-def test_one_command_is_listed_once_for_each_host() -> None:
+def test_hints_are_deduplicated_per_host() -> None:
     health = judged(mirror(brick("here"), unreachable("a", "nas"), unreachable("b", "attic"), unreachable("c", "nas")))
 
     assert [(each.line, each.host) for each in health.commands] == [
@@ -300,7 +296,7 @@ def test_one_command_is_listed_once_for_each_host() -> None:
     ]
 
 
-def test_an_urgent_remedy_precedes_those_of_other_problems() -> None:
+def test_urgent_remedy_precedes_those_of_other_problems() -> None:
     rescue = Remedy("first", ("volgraph", "drain", SPEC, "b"), urgent=True)
     problems = (Problem("rescuable", "pool", "b is read-only", (rescue,)),)
     health = judged(pool(brick("a"), offline("b", Code.READ_ONLY, REMOUNT), problems=problems))
@@ -309,13 +305,13 @@ def test_an_urgent_remedy_precedes_those_of_other_problems() -> None:
     assert printed_commands(str(health)) == commands(health)
 
 
-def test_an_offline_part_of_a_pool_is_not_healed() -> None:
+def test_offline_pool_member_gets_no_heal_hint() -> None:
     health = judged(pool(brick("a"), offline("b", Code.BLANK)))
 
     assert (health.verdict, findings(health), commands(health)) == ("degraded", [("offline", "b")], [])
 
 
-def test_a_nearly_full_disk_of_a_pool_is_a_notice() -> None:
+def test_nearly_full_pool_disk_is_only_a_notice() -> None:
     health = judged(pool(brick("a", size=1000, free=9), brick("b", size=1000, free=10)))
 
     assert (health.verdict, findings(health)) == ("healthy", [("full", "pool")])
@@ -341,28 +337,28 @@ def test_commands_are_quoted_for_a_shell() -> None:
         brick("b", misses=2, lacks=5 << 20, free=1 << 20),
     ],
 )
-def test_a_full_replica_needs_free_space_before_a_heal(full: NodeStatus) -> None:
+def test_full_replica_needs_free_space_before_heal(full: NodeStatus) -> None:
     health = judged(mirror(brick("a"), full))
 
     assert (findings(health)[0], commands(health)) == (("stale", "b"), [RM, HEAL])
     assert ("4.0 MiB" in health.sentence) == bool(full.lacks)
 
 
-def test_a_heal_without_free_space_is_no_progress() -> None:
+def test_heal_without_free_space_is_reported_as_degraded() -> None:
     health = judged(mirror(brick("a"), brick("b", free=0), progress=HealProgress(2, 3, 4.0)))
 
     assert (health.verdict, findings(health), commands(health)) == ("degraded", [("full", "mirror")], [RM, HEAL])
 
 
-def test_a_read_only_disk_behind_a_server_is_remounted_there_before_a_heal() -> None:
-    far = brick("b", behind=brick("disk", Code.READ_ONLY, REMOUNT), misses=2, server="nas:24007")
+def test_remote_read_only_disk_gets_remount_hint_before_heal() -> None:
+    remote = brick("b", behind=brick("disk", Code.READ_ONLY, REMOUNT), misses=2, server="nas:24007")
 
-    assert [(each.line, each.host) for each in judged(mirror(brick("a"), far)).commands] == [
+    assert [(each.line, each.host) for each in judged(mirror(brick("a"), remote)).commands] == [
         *(("mount -o remount,rw '/mnt/my disk'", "nas"), (HEAL, ""))
     ]
 
 
-def test_a_decision_behind_a_server_names_the_spec_of_that_server() -> None:
+def test_accept_hint_for_remote_replica_names_server_spec() -> None:
     served = mirror(
         brick("a", misses=1), quarantined(brick("b"), Code.BLANK, accept("b")), spec=("/etc/nas.vol",), cli_version=1
     )
@@ -372,14 +368,14 @@ def test_a_decision_behind_a_server_names_the_spec_of_that_server() -> None:
     ]
 
 
-def test_each_conflict_counts_once_whichever_mirrors_know_it() -> None:
+def test_nested_mirrors_count_each_conflict_once() -> None:
     one, two = (mirror(brick(f"{name}1"), brick(f"{name}2"), conflicts=1) for name in "ab")
 
     assert judged(pool(one, attrs.evolve(two, name="other"))).sentence == "2 conflicts"
     assert judged(attrs.evolve(mirror(one, brick("c"), conflicts=1), name="above")).sentence == "1 conflict"
 
 
-def test_a_full_replica_and_an_offline_one_explain_enospc_in_a_mirror_of_three() -> None:
+def test_three_way_mirror_with_full_and_offline_replicas_reports_full() -> None:
     a, full, gone = brick("a"), brick("b", Code.FULL), offline("c")
 
     assert ("full", "mirror") in findings(judged(mirror(a, full, gone)))
@@ -387,7 +383,7 @@ def test_a_full_replica_and_an_offline_one_explain_enospc_in_a_mirror_of_three()
         assert ("full", "mirror") not in findings(judged(mirror(*writable)))
 
 
-def test_an_interrupted_change_needs_one_heal_and_free_space_if_a_disk_is_full() -> None:
+def test_interrupted_change_suggests_heal_after_freeing_any_full_disk() -> None:
     killed = judged(mirror(brick("a"), brick("b", misses=1), pending=2, unfinished=1))
     full = judged(mirror(brick("a"), brick("b", Code.FULL), unfinished=1))
 
@@ -395,7 +391,7 @@ def test_an_interrupted_change_needs_one_heal_and_free_space_if_a_disk_is_full()
     assert (findings(full), commands(full)) == ([("unfinished", "mirror"), ("full", "b")], [RM, HEAL])
 
 
-def test_a_replica_that_may_be_newer_is_reported_with_the_time() -> None:
+def test_possibly_newer_replica_is_reported_with_last_change_time() -> None:
     then = time.time()
     health = judged(mirror(offline("a", may_be_newer=True), brick("b"), last_change=then))
 
@@ -403,7 +399,7 @@ def test_a_replica_that_may_be_newer_is_reported_with_the_time() -> None:
     assert moment(then) in health.findings[1].message
 
 
-def test_progress_and_times_are_those_of_all_mirrors() -> None:
+def test_progress_and_times_are_aggregated_over_all_mirrors() -> None:
     inner = attrs.evolve(mirror(), name="inner", progress=HealProgress(1, 4, 9.0), healed_at=7.0, compared_at=3.0)
     outer = mirror(inner, brick("b"), progress=HealProgress(2, 4, 5.0), healed_at=5.0, compared_at=4.0)
     health = judged(outer)
@@ -414,7 +410,7 @@ def test_progress_and_times_are_those_of_all_mirrors() -> None:
     assert judged(mirror()).progress is None
 
 
-def test_times_are_told_as_people_read_them() -> None:
+def test_durations_times_and_percentages_are_human_readable() -> None:
     assert [duration(each) for each in (0.2, 60, 61, 7200, 7201, 200_000)] == [
         *("1 s", "60 s", "2 min", "120 min", "3 h", "3 days")
     ]
@@ -428,17 +424,17 @@ def test_times_are_told_as_people_read_them() -> None:
 
 def test_json_keeps_the_keys_of_the_top_node() -> None:
     health = judged(mirror(brick("a"), brick("b", Code.FULL, latency=0.1)))
-    told = health.as_json()
+    document = health.as_json()
 
-    assert [told[key] for key in ("name", "type", "state", "health")] == ["mirror", "cluster/afr", "up", []]
-    assert told["children"][1]["health"] == ["full"]
-    assert set(attrs.fields_dict(NodeStatus)) <= told.keys()
-    assert (told["verdict"], told["sentence"]) == ("degraded", "degraded: b is full")
-    assert [problem["code"] for problem in told["children"][1]["problems"]] == ["full"]
-    assert [(finding["code"], finding["node"]) for finding in told["findings"]] == [("full", "b")]
+    assert [document[key] for key in ("name", "type", "state", "health")] == ["mirror", "cluster/afr", "up", []]
+    assert document["children"][1]["health"] == ["full"]
+    assert set(attrs.fields_dict(NodeStatus)) <= document.keys()
+    assert (document["verdict"], document["sentence"]) == ("degraded", "degraded: b is full")
+    assert [problem["code"] for problem in document["children"][1]["problems"]] == ["full"]
+    assert [(finding["code"], finding["node"]) for finding in document["findings"]] == [("full", "b")]
 
 
-def test_the_text_fields_repeat_the_problems() -> None:
+def test_text_fields_repeat_problems() -> None:
     b = quarantined(brick("b"), Code.BLANK, accept("b"))
     top = with_problems(mirror(brick("a", Code.READ_ONLY, REMOUNT, misses=2), b, unreachable("c")), [])
     a, b, c = top.children
@@ -450,7 +446,7 @@ def test_the_text_fields_repeat_the_problems() -> None:
     assert [b.kept_out in entry for entry in top.health] == [True]
 
 
-def test_an_older_or_newer_program_is_understood() -> None:
+def test_health_json_tolerates_missing_and_unknown_keys() -> None:
     assert Health.from_json({"verdict": "healthy", "news": 1}).sentence == "healthy"
 
 
@@ -464,26 +460,26 @@ def test_an_older_or_newer_program_is_understood() -> None:
         *({"problems": [{"remedies": [{"argv": "rm"}]}]}, {"problems": [{"remedies": [{"argv": [1]}]}]}),
     ],
 )
-def test_what_makes_no_sense_is_an_error(change: dict[str, Any]) -> None:
-    told = judged(mirror(brick("a"))).as_json()
-    Health.from_json(told)
+def test_malformed_health_json_raises_eproto(change: dict[str, Any]) -> None:
+    document = judged(mirror(brick("a"))).as_json()
+    Health.from_json(document)
 
     with pytest.raises(OSError) as caught:
-        Health.from_json(told | change)
+        Health.from_json(document | change)
     assert caught.value.errno == errno.EPROTO
 
 
-def test_a_tree_without_end_is_an_error() -> None:
-    told = judged(mirror(brick("a"))).as_json()
-    told["children"] = [told]
+def test_cyclic_or_non_object_health_json_raises_eproto() -> None:
+    document = judged(mirror(brick("a"))).as_json()
+    document["children"] = [document]
 
-    for other in (told, [], None):
+    for other in (document, [], None):
         with pytest.raises(OSError) as caught:
             Health.from_json(other)
         assert caught.value.errno == errno.EPROTO
 
 
-def test_the_remedy_of_a_peer_is_shown_quoted_and_on_one_line() -> None:
+def test_peer_remedy_is_shown_quoted_on_one_line() -> None:
     remedy = {"purpose": "a\nb\x1b[2J", "argv": ["mount", "/x; y", "$(z)\n", "\ud800"], "host": "nas\r"}
     problem = {"code": "new-code", "node": "a", "message": "one\ntwo", "impact": "new-impact", "remedies": [remedy]}
     health = judged(node_from_json({"name": "a", "state": "up", "problems": [problem]}))
@@ -494,7 +490,7 @@ def test_the_remedy_of_a_peer_is_shown_quoted_and_on_one_line() -> None:
     assert commands(health) == [r"mount '/x; y' '$(z)'$'\n' ''$'\355\240\200'"]
 
 
-def test_the_text_of_an_older_peer_is_shown_and_never_parsed() -> None:
+def test_text_of_older_peer_is_shown_and_never_parsed() -> None:
     why, way_back = "it is not known here (heal --accept b)", "to mount it: mount /mnt/c"
     children = [
         {"name": "a", "state": "up", "health": ["full", "misses 2"], "misses": 2},
@@ -509,7 +505,7 @@ def test_the_text_of_an_older_peer_is_shown_and_never_parsed() -> None:
     assert all(text in str(older) for text in (why, way_back, "news"))
 
 
-def test_the_commands_of_an_older_mount_are_shown() -> None:
+def test_commands_of_older_mount_are_shown() -> None:
     older = {"verdict": "degraded", "sentence": "degraded: so", "commands": [{"line": HEAL, "purpose": "now"}]}
     first, second, *_ = str(Health.from_json(older)).splitlines()
 
@@ -518,13 +514,13 @@ def test_the_commands_of_an_older_mount_are_shown() -> None:
 
 
 @pytest.mark.anyio
-async def test_a_large_number_is_estimated_from_a_part(
+async def test_large_pending_count_is_estimated_from_a_sample(
     disks: Path, anyio_backend: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with volgraph.open(over(disks)) as vol:
+    async with volgraph.open(mirror_on(disks)) as vol:
         await vol.mkdir("/d")
-    (disks / "b").rename(disks / "away")
-    async with volgraph.open(over(disks)) as vol:
+    (disks / "b").rename(disks / "offline")
+    async with volgraph.open(mirror_on(disks)) as vol:
         for number in range(60):
             await vol.write_bytes(f"/d/{number}", b"text")
         exact = (await vol.health()).tree
@@ -580,7 +576,7 @@ class BrickWithReleasedHooks(Memory):
 
 
 @pytest.mark.anyio
-async def test_a_cluster_without_protocols_is_not_called_healthy_without_a_notice(anyio_backend: str) -> None:
+async def test_cluster_without_admin_protocols_gets_unchecked_notice(anyio_backend: str) -> None:
     async with volgraph.open(Twin("twin", [Memory("a"), Memory("b")])) as vol:
         health = await vol.health("m.vol")
 
@@ -589,7 +585,7 @@ async def test_a_cluster_without_protocols_is_not_called_healthy_without_a_notic
 
 
 @pytest.mark.anyio
-async def test_a_cluster_with_the_protocols_gets_a_full_status(anyio_backend: str) -> None:
+async def test_cluster_with_protocols_gets_full_status(anyio_backend: str) -> None:
     async with volgraph.open(HealableTwin("twin", [Memory("a"), Memory("b")])) as vol:
         health = await vol.health("m.vol")
 
@@ -598,7 +594,7 @@ async def test_a_cluster_with_the_protocols_gets_a_full_status(anyio_backend: st
 
 
 @pytest.mark.anyio
-async def test_the_released_hooks_of_a_plugin_are_shown_and_never_parsed(anyio_backend: str) -> None:
+async def test_released_hooks_of_plugin_are_shown_and_never_parsed(anyio_backend: str) -> None:
     unplugged = BrickWithReleasedHooks("c")
     async with volgraph.open(TwinWithReleasedHooks("twin", [Memory("a"), Memory("b"), unplugged])) as vol:
         unplugged.rise(ChildDown(unplugged, "no power"))
@@ -612,7 +608,7 @@ async def test_the_released_hooks_of_a_plugin_are_shown_and_never_parsed(anyio_b
 
 
 @pytest.mark.anyio
-async def test_a_subclass_of_a_built_in_type_adds_to_its_problems_by_a_released_hook(anyio_backend: str) -> None:
+async def test_builtin_subclass_can_report_problems_through_released_health_hook(anyio_backend: str) -> None:
     class Tired(Afr):
         health = "up, it is tired"
 

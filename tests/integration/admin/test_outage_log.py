@@ -1,4 +1,4 @@
-"""A program that keeps a mirror open is told when a copy goes and comes back, and what is down when nothing works."""
+"""An open mirror logs when a replica goes offline or returns, and its errors name the nodes that are down."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _one_check_on_demand(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("volgraph.vfs.client.SECONDS_BEFORE_YIELD", -1)  # a call looks for disks only when it yields
 
 
-async def test_the_log_has_one_line_for_each_change(caplog: pytest.LogCaptureFixture) -> None:
+async def test_each_replica_state_change_logs_one_line(caplog: pytest.LogCaptureFixture) -> None:
     a, b = (Switch(name, (Memory(f"{name}-disk"),)) for name in "ab")
     with caplog.at_level(logging.WARNING, "volgraph"):
         async with volgraph.open(Afr("mirror", (a, b))) as vol:
@@ -40,7 +40,7 @@ async def test_the_log_has_one_line_for_each_change(caplog: pytest.LogCaptureFix
     assert caplog.messages == ["mirror: replica b went offline: switched off", "mirror: replica b is back online"] * 2
 
 
-async def test_a_replica_that_was_never_online_is_not_back(caplog: pytest.LogCaptureFixture) -> None:
+async def test_first_connection_is_logged_as_online_not_back_online(caplog: pytest.LogCaptureFixture) -> None:
     a, b = (Switch(name, (Memory(f"{name}-disk"),)) for name in "ab")
     b.on = False
     async with Graph(Afr("mirror", (a, b))) as graph:
@@ -50,7 +50,7 @@ async def test_a_replica_that_was_never_online_is_not_back(caplog: pytest.LogCap
     assert caplog.messages == ["mirror: replica b is online"]
 
 
-async def test_the_health_of_a_mirror_names_its_quarantined_replicas(tmp_path: Path) -> None:
+async def test_health_of_mirror_names_its_quarantined_replicas(tmp_path: Path) -> None:
     def mirror() -> Afr:
         return Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in "ab"])
 
@@ -58,7 +58,7 @@ async def test_the_health_of_a_mirror_names_its_quarantined_replicas(tmp_path: P
         (tmp_path / name).mkdir()
     async with volgraph.open(mirror()) as vol:
         await vol.write_bytes("/f", b"text")
-    (tmp_path / "b").rename(tmp_path / "away")
+    (tmp_path / "b").rename(tmp_path / "offline")
     (tmp_path / "b").mkdir()
     async with volgraph.open(mirror()) as vol:
         status = vol.status()
@@ -79,8 +79,8 @@ async def test_enotconn_names_the_nodes_that_are_down() -> None:
 
 
 @pytest.mark.both_loops
-async def test_disks_that_are_back_are_used_by_the_next_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without waiting for a check that comes by itself. While they are away, the checks are rate-limited."""
+async def test_next_call_uses_disks_that_have_returned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The call does not wait for a periodic check. While the disks are offline, checks are rate-limited."""
     monkeypatch.setattr(health, "RETRY_SECONDS", 1000.0)
     checks = []
     open_again = Posix._open_again
@@ -90,7 +90,7 @@ async def test_disks_that_are_back_are_used_by_the_next_call(tmp_path: Path, mon
         (tmp_path / name).mkdir()
     async with volgraph.open(Afr("mirror", disks)) as vol:
         await vol.write_bytes("/f", b"text")
-        await lose(*disks)
+        await take_offline(*disks)
         for _ in range(5):
             with pytest.raises(OSError, match=r"a: .*/a\b.*; b: .*/b\b"):
                 await vol.read_bytes("/f")
@@ -100,26 +100,26 @@ async def test_disks_that_are_back_are_used_by_the_next_call(tmp_path: Path, mon
         assert all(checks.count(name) <= 3 for name in "ab")
 
 
-async def lose(*disks: Posix) -> None:
+async def take_offline(*disks: Posix) -> None:
     for disk in disks:
-        Path(disk.directory).rename(f"{disk.directory}-away")
+        Path(disk.directory).rename(f"{disk.directory}-offline")
         disk.check_location()
 
 
 def bring_back(*disks: Posix) -> None:
     for disk in disks:
-        Path(f"{disk.directory}-away").rename(disk.directory)
+        Path(f"{disk.directory}-offline").rename(disk.directory)
         disk._watch._next_request = -math.inf  # as if ON_DEMAND_SECONDS had passed
 
 
 @pytest.mark.both_loops
-async def test_an_open_file_goes_on_after_all_disks_were_away(tmp_path: Path) -> None:
+async def test_open_file_survives_outage_of_all_disks(tmp_path: Path) -> None:
     disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
     for name in "ab":
         (tmp_path / name).mkdir()
     async with volgraph.open(Afr("mirror", disks)) as vol, await vol.open("/f", "a+b") as file:
         await file.write(b"1")
-        await lose(*disks)
+        await take_offline(*disks)
         with pytest.raises(OSError, match=r"a: .*/a\b"):
             await file.write(b"?")
         bring_back(*disks)
@@ -131,8 +131,8 @@ async def test_an_open_file_goes_on_after_all_disks_were_away(tmp_path: Path) ->
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("written", [True, False])
-async def test_a_program_that_has_read_the_newer_disk_does_not_go_on_with_the_older_one(tmp_path, written) -> None:
-    """An earlier program has made the changes that the older disk misses."""
+async def test_client_never_falls_back_from_newer_to_stale_disk(tmp_path, written) -> None:
+    """An earlier client made the changes that the stale disk lacks."""
 
     def disks() -> list[Posix]:
         return [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
@@ -142,33 +142,33 @@ async def test_a_program_that_has_read_the_newer_disk_does_not_go_on_with_the_ol
     async with volgraph.open(Afr("mirror", earlier := disks())) as vol:
         await vol.write_bytes("/f", b"first")
         await vol.fsync("/")
-        await lose(earlier[1])
+        await take_offline(earlier[1])
         if written:
             await vol.write_bytes("/f", b"second")
     a, b = disks()
     async with volgraph.open(Afr("mirror", [a, b])) as vol:
         seen = await vol.read_bytes("/f")
         await anyio.wait_all_tasks_blocked()
-        await lose(a)
+        await take_offline(a)
         bring_back(b)
         if written:
             with pytest.raises(OSError, match="b: it lacks changes that a has"):
                 await vol.read_bytes("/f")
             bring_back(a)
             assert (await vol.heal()).clean
-            await lose(a)
+            await take_offline(a)
         assert await vol.read_bytes("/f") == seen == (b"second" if written else b"first")
 
 
 @pytest.mark.both_loops
-async def test_a_heal_of_a_mirror_that_is_down_fails_and_names_the_copy_to_bring_back(tmp_path: Path) -> None:
+async def test_heal_of_down_mirror_fails_and_names_newer_replica(tmp_path: Path) -> None:
     a, b = disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
     for name in "ab":
         (tmp_path / name).mkdir()
     async with volgraph.open(Afr("mirror", disks)) as vol:
-        await lose(b)
+        await take_offline(b)
         await vol.write_bytes("/f", b"new")
-        await lose(a)
+        await take_offline(a)
         bring_back(b)
         b._watch.check_soon()  # unlike a fop, a heal does not look for disks
         await until(lambda: "b: it lacks" in vol.graph.top.down_reason)

@@ -48,7 +48,7 @@ async def test_new_client_counts_the_leaves_of_an_unreachable_subtree():
 
 @pytest.mark.anyio
 @pytest.mark.virtual_time
-async def test_mirror_that_lacks_a_copy_behind_a_server_is_not_healthy():
+async def test_offline_replica_behind_server_degrades_the_mirror():
     async with served_tree(2) as tree, tree.offline("n11"):
         health = await tree.vol.health()
         assert (health.verdict, health.replicas) == ("degraded", (3, 4))
@@ -70,7 +70,7 @@ async def test_server_whose_volume_is_down_gets_a_status_hint():
         pytest.param({"behind": mirror("pair", misses=1)}, id="count-without-finding"),
     ],
 )
-def test_volume_is_healthy_only_if_all_replicas_count_as_good(fields, in_pool):
+def test_unverified_replicas_make_the_volume_degraded(fields, in_pool):
     east = NodeStatus("east", "protocol/client", "up", behind=mirror("pair"))
     top = mirror("top", east, NodeStatus("west", "protocol/client", "up", **fields))
     if in_pool:

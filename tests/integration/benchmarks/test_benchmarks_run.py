@@ -1,4 +1,4 @@
-"""`python -m benchmarks` prints every table with every row; how fast anything is, is not asked here."""
+"""`python -m benchmarks` prints every table with every row. Speed is checked only in soak."""
 
 from pathlib import Path
 
@@ -115,7 +115,7 @@ WIRE_TABLES = ("protocol/client", "protocol/server")
 WIRE_FOPS = ("stat by path (a lookup)", "fstat", "4 KiB read")
 
 
-def test_every_local_table_has_every_row_with_a_figure_and_a_peer(tmp_path: Path) -> None:
+def test_local_tables_have_all_rows_with_figure_and_baseline(tmp_path: Path) -> None:
     printed, tables = quick_run(tmp_path, *LOCAL_ROWS)
 
     assert {table: list(rows) for table, rows in tables.items()} == LOCAL_ROWS
@@ -129,30 +129,30 @@ def test_every_local_table_has_every_row_with_a_figure_and_a_peer(tmp_path: Path
     assert "the leaf's own method  met" in printed
 
 
-def test_a_curve_of_memory_is_told_and_judged(tmp_path: Path) -> None:
+def test_inode_table_reports_memory_curves_within_bound(tmp_path: Path) -> None:
     printed, tables = quick_run(tmp_path, "inodes")
 
     assert list(tables["inodes"]) == CURVES
     for name, row in tables["inodes"].items():
         assert [point.partition(":")[0] for point in row["figure"].split("  ")] == ["100", "200"]
         assert f"  {name} " in printed
-        assert row["met"] is True, "so few objects take next to nothing"
+        assert row["met"] is True, "this few objects need almost no memory"
 
 
 @pytest.mark.anyio
-async def test_the_made_up_disk_passes_the_health_check_that_comes_in_a_long_run(tmp_path: Path) -> None:
+async def test_synthetic_brick_passes_the_periodic_health_check(tmp_path: Path) -> None:
     async with touched(str(tmp_path), by_name) as graph:
         await graph.top.check_health()
         await by_name(graph, 0, 3)
 
 
-def test_memory_that_grows_with_every_object_misses_its_bound() -> None:
+def test_linear_memory_growth_misses_its_bound() -> None:
     sizes = [100, 200, 300, 400]
     assert as_row("bounded", sizes, [5 << 20, 6 << 20, 6 << 20, 7 << 20]).met is True
     assert as_row("growing", sizes, [10 << 20, 20 << 20, 30 << 20, 40 << 20]).met is False
 
 
-def test_names_are_measured_with_or_without_a_peer(tmp_path: Path) -> None:
+def test_entry_benchmarks_run_without_glusterfs(tmp_path: Path) -> None:
     printed, tables = quick_run(tmp_path, "names", path=str(tmp_path))
 
     assert list(tables["names"]) == NAMES
@@ -161,7 +161,7 @@ def test_names_are_measured_with_or_without_a_peer(tmp_path: Path) -> None:
         assert f"NOT RUN: {row['not_run']}" in printed
 
 
-def test_two_copies_are_measured_with_or_without_a_peer(tmp_path: Path) -> None:
+def test_mirror_benchmarks_run_without_glusterfs(tmp_path: Path) -> None:
     printed, tables = quick_run(tmp_path, BESIDE_GLUSTERFS, path=str(tmp_path))
 
     assert list(tables[BESIDE_GLUSTERFS]) == MIRRORED
@@ -169,10 +169,10 @@ def test_two_copies_are_measured_with_or_without_a_peer(tmp_path: Path) -> None:
         assert row["ours"]["cpu"], name
         assert f"NOT RUN: {row['not_run']}" in printed
     bounded = [name for name, row in tables[BESIDE_GLUSTERFS].items() if row["bound"]]
-    assert bounded == MIRRORED[:6], "what is measured by fops has a bound, whether or not its peer is there"
+    assert bounded == MIRRORED[:6], "fop rows have a bound even without GlusterFS"
 
 
-def test_paths_are_measured_with_or_without_a_peer(tmp_path: Path) -> None:
+def test_path_benchmarks_run_without_glusterfs(tmp_path: Path) -> None:
     printed, tables = quick_run(tmp_path, *PATHS, path=str(tmp_path))
 
     assert {table: list(rows) for table, rows in tables.items()} == PATHS
@@ -182,7 +182,7 @@ def test_paths_are_measured_with_or_without_a_peer(tmp_path: Path) -> None:
         assert row["ratio"] or f"NOT RUN: {row['not_run']}" in printed
 
 
-def test_more_copies_and_deeper_trees_are_each_a_row_with_a_bar(tmp_path: Path) -> None:
+def test_shapes_table_has_a_bar_per_replica_count_and_depth(tmp_path: Path) -> None:
     _, tables = quick_run(tmp_path, "afr shapes")
 
     assert list(tables["afr shapes"]) == SHAPES
@@ -191,7 +191,7 @@ def test_more_copies_and_deeper_trees_are_each_a_row_with_a_bar(tmp_path: Path) 
         assert set(row["figure"]) == {"#"}, name
 
 
-def test_a_tree_trades_round_trips_for_the_bandwidth_of_the_client(tmp_path: Path) -> None:
+def test_tree_trades_round_trips_for_client_bandwidth(tmp_path: Path) -> None:
     _, tables = quick_run(tmp_path, "tiers")
     rows = {name: [float(cell) for cell in row["figure"].split()] for name, row in tables["tiers"].items()}
     uplink = 125e6 / 2**20
@@ -235,7 +235,7 @@ def test_served_heal_is_measured_without_its_peers(tmp_path):
     assert rows["CPU of client + servers"]["ours"]["cpu"][0] > 0
 
 
-def test_without_a_real_glusterfs_its_rows_say_why_they_did_not_run(tmp_path: Path) -> None:
+def test_wire_rows_report_skip_reason_without_glusterfs(tmp_path: Path) -> None:
     printed, tables = quick_run(tmp_path, "wire", path=str(tmp_path))
 
     assert tuple(tables) == WIRE_TABLES
@@ -247,7 +247,7 @@ def test_without_a_real_glusterfs_its_rows_say_why_they_did_not_run(tmp_path: Pa
     assert all(row["ours"]["wall"] for row in tables["protocol/server"].values())
 
 
-def test_write_behind_and_read_ahead_use_more_of_a_slow_link(tmp_path):
+def test_write_behind_and_read_ahead_raise_slow_link_utilization(tmp_path):
     _, tables = quick_run(tmp_path, "slow link")
     shares = {name: int(row["figure"].rstrip("%")) for name, row in tables["slow link"].items()}
 
@@ -255,7 +255,7 @@ def test_write_behind_and_read_ahead_use_more_of_a_slow_link(tmp_path):
         assert 0 < shares[f"{name}, off"] < shares[f"{name}, active"] < 100
 
 
-def test_the_cipher_table_has_a_row_for_each_direction(tmp_path):
+def test_cipher_table_has_row_for_each_direction(tmp_path):
     _, tables = quick_run(tmp_path, "features/cipher")
 
     assert list(tables["features/cipher"]) == ["1 MiB writes", "1 MiB reads"]

@@ -3,7 +3,7 @@
 from tests.support.benchmarks import quick_run
 
 
-def test_the_writer_the_catching_up_and_the_requests_are_measured(tmp_path):
+def test_offsite_table_measures_writer_catch_up_and_requests(tmp_path):
     _, tables = quick_run(tmp_path, "offsite")
     rows = list(tables["offsite"].values())
 

@@ -1,11 +1,11 @@
-"""`python -m benchmarks.where` tells where the time of an operation goes, and counts its system calls exactly."""
+"""`python -m benchmarks.where` profiles an operation by layer, and counts its system calls exactly."""
 
 import pytest
 
 from benchmarks.where import OPERATIONS, WARM_UP, main
 
 
-def test_every_operation_is_told_layer_by_layer(capsys: pytest.CaptureFixture[str]) -> None:
+def test_profile_breaks_down_every_operation_by_layer(capsys: pytest.CaptureFixture[str]) -> None:
     main([*OPERATIONS, "--files", "2", "--turns", "1"])
 
     printed = capsys.readouterr().out
@@ -22,7 +22,7 @@ def test_every_operation_is_told_layer_by_layer(capsys: pytest.CaptureFixture[st
         ]
 
 
-def test_the_system_calls_are_those_of_one_operation(capsys: pytest.CaptureFixture[str]) -> None:
+def test_profile_counts_system_calls_per_operation(capsys: pytest.CaptureFixture[str]) -> None:
     """On each of two bricks a create links the name and the index entry, and writes the data and two stamps."""
     main(["create", "--files", str(WARM_UP), "--turns", "1"])
 

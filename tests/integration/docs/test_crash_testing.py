@@ -6,14 +6,14 @@ from tests.support.docs import code_blocks, shown
 PROGRAM, REPORT, CORRECTION = (text for _, text in code_blocks("docs/guide/crash-testing.md"))
 
 
-def test_the_example_fails_as_shown(tmp_path):
+def test_crash_testing_example_fails_as_documented(tmp_path):
     (tmp_path / "test_notes.py").write_text(PROGRAM)
     without_others = "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 pytest -p volgraph.testing.plugin"  # they take seconds to load
 
     assert shown(REPORT, shell(f"{without_others} test_notes.py || true", tmp_path))
 
 
-def test_the_corrected_example_passes():
+def test_corrected_crash_testing_example_passes():
     names = {"__name__": "test_notes"}
     exec(PROGRAM + CORRECTION, names)
 

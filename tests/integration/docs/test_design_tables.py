@@ -22,14 +22,14 @@ def test_every_entry_rule_has_one_row():
     assert sorted(row[0] for row in rows("healing.md", "Directory entries")) == sorted(rule.name for rule in Rule)
 
 
-def test_the_changelog_table_has_every_key():
+def test_changelog_table_has_every_key():
     of_replica = changelog.Field.PENDING, changelog.Field.MOVED
     keys = {field.name: field.key("REPLICA" if field in of_replica else "AFR") for field in changelog.Field}
 
     assert keys_by_field("Changelog") == {**keys, "": changelog.DEFAULT_DIRTY_KEY}
 
 
-def test_the_superblock_table_has_every_key():
+def test_superblock_table_has_every_key():
     keys = {field.name: field.key("AFR.N" if field is superblock.GENERATIONS else "AFR") for field in superblock.FIELDS}
 
     assert keys_by_field("Superblock") == keys

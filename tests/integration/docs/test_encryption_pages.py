@@ -4,7 +4,7 @@ from tests.support.commands import shell
 from tests.support.docs import code_blocks, shown
 
 
-def test_the_guide_encrypts_one_replica(tmp_path):
+def test_encryption_guide_example_encrypts_one_replica(tmp_path):
     blocks = dict(code_blocks("docs/guide/encryption.md"))
     (tmp_path / "vault.vol").write_text(blocks["volfile"])
 
@@ -12,7 +12,7 @@ def test_the_guide_encrypts_one_replica(tmp_path):
     assert "usb/note" not in output
 
 
-def test_the_checksum_translator_passes_the_kit_and_repairs_a_replica(tmp_path):
+def test_checksum_translator_passes_kit_and_repairs_replica(tmp_path):
     translator, program, output = (text for _, text in code_blocks("docs/guide/block-transform.md"))
     (tmp_path / "checksum.py").write_text(translator)
     (tmp_path / "program.py").write_text(program)

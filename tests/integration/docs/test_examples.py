@@ -1,4 +1,4 @@
-"""Every example spec passes a bare `volgraph check`, and the three faces of one mirror are one graph."""
+"""The specs, programs and systemd units in examples/ are valid and work as they describe."""
 
 import importlib.util
 import json
@@ -31,7 +31,7 @@ SPECS = sorted(
 """The specs that need no parameters. test_library_pages.py runs the others."""
 
 
-def test_the_index_links_to_every_example() -> None:
+def test_index_links_to_every_example() -> None:
     linked = {link.partition("/")[0] for link in re.findall(r"\]\((\S+?)\)", (EXAMPLES / "README.md").read_text())}
     present = {path.name for path in EXAMPLES.iterdir() if not path.name.startswith(("_", "."))}
 
@@ -39,7 +39,7 @@ def test_the_index_links_to_every_example() -> None:
 
 
 @pytest.mark.parametrize("path", SPECS, ids=lambda path: path.name)
-def test_an_example_checks_clean(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_example_spec_passes_volgraph_check(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     status = main(["check", str(path)])
     out, err = capsys.readouterr()
 
@@ -51,35 +51,35 @@ def test_an_example_checks_clean(path: Path, capsys: pytest.CaptureFixture[str])
 
 
 @pytest.mark.parametrize("path", SPECS, ids=lambda path: path.name)
-def test_an_example_prints_and_reads_back_equal(path: Path) -> None:
+def test_example_spec_round_trips_through_volfile_and_yaml(path: Path) -> None:
     spec: Spec = load(path)
 
     assert parse(spec.to_vol()) == spec
     assert volspec.parse_yaml(spec.to_yaml()) == spec
 
 
-def test_the_three_faces_of_one_mirror_are_one_graph() -> None:
+def test_volfile_yaml_and_python_examples_build_the_same_graph() -> None:
     found = importlib.util.spec_from_file_location("mirror_example", EXAMPLES / "mirror.py")
     assert found is not None
     assert found.loader is not None
     module = importlib.util.module_from_spec(found)
     found.loader.exec_module(module)
 
-    def told(top: Translator) -> list[tuple[object, ...]]:
+    def describe(top: Translator) -> list[tuple[object, ...]]:
         nodes = json.loads(render.as_json(top))["volumes"]
         return [(node["name"], node["options"], node["children"]) for node in nodes]
 
-    faces = [link(load(EXAMPLES / name)).top for name in ("mirror.vol", "mirror.yaml")]
-    faces.append(Graph(module.mirror()).top)
+    tops = [link(load(EXAMPLES / name)).top for name in ("mirror.vol", "mirror.yaml")]
+    tops.append(Graph(module.mirror()).top)
 
-    assert told(faces[0]) == told(faces[1]) == told(faces[2])
-    assert len(told(faces[0])) == 3
+    assert describe(tops[0]) == describe(tops[1]) == describe(tops[2])
+    assert len(describe(tops[0])) == 3
 
 
 @pytest.mark.parametrize(
     ("name", "arguments"), [("pandas_mirror.py", []), ("pandas_glusterfs.py", []), ("mirror.py", ["a", "b"])]
 )
-def test_an_example_without_its_arguments_tells_its_usage(name: str, arguments: list[str]) -> None:
+def test_example_prints_usage_for_wrong_arguments(name: str, arguments: list[str]) -> None:
     done = subprocess.run([sys.executable, EXAMPLES / name, *arguments], capture_output=True, text=True)
 
     assert done.returncode == 1
@@ -88,8 +88,8 @@ def test_an_example_without_its_arguments_tells_its_usage(name: str, arguments: 
 
 
 @pytest.mark.anyio
-async def test_two_servers_let_in_who_knows_the_password(tmp_path: Path) -> None:
-    """Both servers of the example run here, each on a port of its own."""
+async def test_two_server_example_requires_the_correct_password(tmp_path: Path) -> None:
+    """Both servers run in this process, each on its own port."""
     served = (EXAMPLES / "server-with-password.vol").read_text().replace("0.0.0.0", "127.0.0.1")
     mirror = (EXAMPLES / "two-servers.vol").read_text()
     async with AsyncExitStack() as servers:
@@ -109,8 +109,8 @@ async def test_two_servers_let_in_who_knows_the_password(tmp_path: Path) -> None
                 pass
 
 
-def home_of(tmp_path: Path, **disks: dict[str, bytes]) -> str:
-    """The spec of the example, over disks that have these files."""
+def home_spec(tmp_path: Path, **disks: dict[str, bytes]) -> str:
+    """Create disks with these files, and return the path of the example spec adapted to them."""
     (tmp_path / "home-names").mkdir()
     for disk, files in disks.items():
         (tmp_path / disk).mkdir()
@@ -123,19 +123,19 @@ def home_of(tmp_path: Path, **disks: dict[str, bytes]) -> str:
     return str(spec)
 
 
-def test_old_disks_become_one_tree_with_each_photo_twice(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_home_example_adopts_disks_and_mirrors_each_photo(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     disks = {
         "red": {"2019/a.JPG": b"1", "letter.txt": b"2"},
         "blue": {"2019/b.jpg": b"3"},
         "black": {"songs/s.mp3": b"4", "2020/c.jpg": b"5"},
     }
-    spec = home_of(tmp_path, **disks)
+    spec = home_spec(tmp_path, **disks)
 
     assert main(["adopt", spec]) == 0
-    assert f"run: volgraph balance {spec}" in said(capsys)
+    assert f"run: volgraph balance {spec}" in read_stdout(capsys)
     assert main(["status", "--check", spec]) == 1
     main(["status", spec])
-    assert f"volgraph balance {spec}" in said(capsys)
+    assert f"volgraph balance {spec}" in read_stdout(capsys)
     assert main(["balance", spec]) == 0
     assert main(["status", "--check", spec]) == 0
 
@@ -146,50 +146,51 @@ def test_old_disks_become_one_tree_with_each_photo_twice(tmp_path: Path, capsys:
         assert {path.name for path in (tmp_path / disk).rglob("*.[jJ]*")} == {"a.JPG", "b.jpg", "c.jpg"}
 
 
-def test_a_file_loses_a_copy_only_on_request(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    spec = home_of(tmp_path, red={"letter.txt": b"dear"}, blue={"a.jpg": b"1"}, black={"s.mp3": b"2"})
+def test_balance_reduces_replicas_only_with_fewer_copies_flag(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    spec = home_spec(tmp_path, red={"letter.txt": b"dear"}, blue={"a.jpg": b"1"}, black={"s.mp3": b"2"})
     assert main(["adopt", spec]) == 0
-    assert "fewer replicas" not in said(capsys)
+    assert "fewer replicas" not in read_stdout(capsys)
 
     assert main(["balance", spec]) == 0
-    assert f"volgraph balance --fewer-copies {spec}" in said(capsys)
+    assert f"volgraph balance --fewer-copies {spec}" in read_stdout(capsys)
     assert {path.parent.name for path in tmp_path.glob("[rb]*/letter.txt")} == {"red", "blue"}
     assert main(["balance", "--fewer-copies", spec]) == 0
     assert {path.parent.name for path in tmp_path.glob("[rb]*/letter.txt")} == {"black"}
 
 
-def test_a_backup_on_another_disk_stays(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_adopt_keeps_same_named_files_from_another_disk(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     red, black = {"a.txt": b"same", "b.txt": b"one"}, {"a.txt": b"same", "b.txt": b"two"}
-    assert main(["adopt", home_of(tmp_path, red=red, blue={"c.jpg": b"1"}, black=black)]) == 0
+    assert main(["adopt", home_spec(tmp_path, red=red, blue={"c.jpg": b"1"}, black=black)]) == 0
 
-    told = said(capsys)
-    assert "(as a.from-black.txt, with the same contents)" in told
-    assert "(as b.from-black.txt, " in told
+    output = read_stdout(capsys)
+    assert "(as a.from-black.txt, with the same contents)" in output
+    assert "(as b.from-black.txt, " in output
     assert (tmp_path / "black/a.from-black.txt").read_bytes() == b"same"
 
 
-def said(capsys: pytest.CaptureFixture[str]) -> str:
+def read_stdout(capsys: pytest.CaptureFixture[str]) -> str:
     return capsys.readouterr().out
 
 
-def free_tens() -> int:
-    """A number, of which 10 times it plus 1, 2 and 3 are free ports. By chance: another run of the tests may look for
-    some at the same time."""
-    for tens in random.sample(range(2500, 3200), 700):
+def free_port_prefix() -> int:
+    """Return n such that ports 10n+1 to 10n+3 are free. It is random because test runs may be concurrent."""
+    for prefix in random.sample(range(2500, 3200), 700):
         with ExitStack() as stack:
             try:
                 for number in (1, 2, 3):
-                    stack.enter_context(socket.create_server(("127.0.0.1", 10 * tens + number)))
+                    stack.enter_context(socket.create_server(("127.0.0.1", 10 * prefix + number)))
             except OSError:
                 continue
-            return tens
+            return prefix
     raise AssertionError("no free ports")
 
 
-def test_three_servers_are_started_as_their_example_says(
+def test_three_server_example_runs_as_its_comments_describe(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    text = (EXAMPLES / "three-servers.vol").read_text().replace("2410", str(free_tens()))
+    text = (EXAMPLES / "three-servers.vol").read_text().replace("2410", str(free_port_prefix()))
     (tmp_path / "three-servers.vol").write_text(text)
     shutil.copy(EXAMPLES / "served.vol", tmp_path)
     monkeypatch.chdir(tmp_path)
@@ -219,7 +220,7 @@ def test_three_servers_are_started_as_their_example_says(
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="NOT RUN: systemd-analyze (apt install systemd)")
 @pytest.mark.parametrize("unit", sorted(EXAMPLES.rglob("*.service")), ids=lambda unit: unit.name)
-def test_systemd_takes_the_unit(unit: Path, tmp_path: Path) -> None:
+def test_example_units_pass_systemd_verify(unit: Path, tmp_path: Path) -> None:
     text = unit.read_text().replace("/usr/local/bin/volgraph", shutil.which("true") or "")
     instance = tmp_path / unit.name.replace("@", "@photos")
     instance.write_text(text)
@@ -227,8 +228,8 @@ def test_systemd_takes_the_unit(unit: Path, tmp_path: Path) -> None:
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
 
 
-def test_only_who_has_copies_on_servers_hears_what_two_of_them_risk(capsys: pytest.CaptureFixture[str]) -> None:
-    """Of two disks at one machine all programs reach both, so there is nothing to be done."""
+def test_check_warns_of_split_brain_only_for_remote_replicas(capsys: pytest.CaptureFixture[str]) -> None:
+    """Two local disks cannot be partitioned: every client reaches both."""
     main(["check", f"{EXAMPLES}/mirror.vol"])
     assert capsys.readouterr().err == ""
     main(["check", f"{EXAMPLES}/two-servers.vol"])

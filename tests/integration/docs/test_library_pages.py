@@ -100,7 +100,7 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
                 os.killpg(job.pid, signal.SIGKILL)
 
 
-def test_the_quickstart(reader: Reader) -> None:
+def test_quickstart_runs_as_documented(reader: Reader) -> None:
     need_fuse()
     page = (ROOT / "docs/guide/quickstart.md").read_text()
     try:
@@ -112,14 +112,14 @@ def test_the_quickstart(reader: Reader) -> None:
     assert reader.contents("three.txt", "left", "right") == {"one\n"}
 
 
-def test_the_page_on_specs(reader: Reader) -> None:
+def test_spec_reference_examples_run_as_documented(reader: Reader) -> None:
     reader.follow((ROOT / "docs/reference/specs.md").read_text())
 
     assert volgraph.load(reader.directory / "disk.vol") == volgraph.load(reader.directory / "disk.yaml")
 
 
 @pytest.mark.parametrize(("page", "written"), [("python", "names.csv"), ("fsspec", "tables/weather.parquet")])
-def test_the_programs_print_what_the_page_shows(reader: Reader, page: str, written: str) -> None:
+def test_python_and_fsspec_guide_programs_print_documented_output(reader: Reader, page: str, written: str) -> None:
     blocks = code_blocks(f"docs/guide/{page}.md")
     reader.save("mirror.vol", QUICKSTART_SPEC)
     reader.save(
@@ -132,7 +132,7 @@ def test_the_programs_print_what_the_page_shows(reader: Reader, page: str, writt
         reader.follow((ROOT / "docs/guide/python.md").read_text())
 
 
-def test_the_nested_and_the_remote_stack(reader: Reader) -> None:
+def test_nested_and_remote_stack_examples_write_to_their_bricks(reader: Reader) -> None:
     reader.follow(LOCAL)
     reader.run("python nested.py && python remote.py")
 
@@ -140,7 +140,7 @@ def test_the_nested_and_the_remote_stack(reader: Reader) -> None:
     assert [path.read_text() for path in reader.directory.glob("[de]/hello")] == ["hello\n"]
 
 
-def test_a_tiered_tree_over_four_servers_in_python_and_then_as_specs(reader: Reader) -> None:
+def test_tiered_tree_example_is_equivalent_in_python_and_specs(reader: Reader) -> None:
     """The specs open the bricks that the program wrote, so both describe the same tree."""
     reader.follow(IN_PYTHON)
     assert reader.contents("hello", *FOUR_LEAVES) == {"hello\n"}
@@ -151,7 +151,7 @@ def test_a_tiered_tree_over_four_servers_in_python_and_then_as_specs(reader: Rea
         assert vol.read_text("/hello") == "hello\n"
 
 
-def test_the_failures_in_a_tree(reader: Reader) -> None:
+def test_tree_failure_walkthrough_leaves_all_replicas_equal(reader: Reader) -> None:
     shutil.copytree(ROOT / "examples/tree", reader.directory, dirs_exist_ok=True)
     for path in reader.directory.iterdir():
         reader.save(path.name, path.read_text())
@@ -164,7 +164,7 @@ def test_the_failures_in_a_tree(reader: Reader) -> None:
 
 @pytest.mark.parametrize("replicas", [2, 4, soak(8), soak(16)])
 @pytest.mark.parametrize("shape", tiers.SHAPES)
-def test_the_figures_of_trees_are_those_of_the_benchmark(shape: str, replicas: int) -> None:
+def test_documented_tree_figures_match_the_benchmark(shape: str, replicas: int) -> None:
     lines = (ROOT / "benchmarks/README.md").read_text().splitlines()
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines if " / " in line]
     header, *rows = [row for row in rows if len(row) == 3]

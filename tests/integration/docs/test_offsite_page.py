@@ -9,7 +9,7 @@ BLOCKS = code_blocks("docs/guide/offsite.md")
 TIME = re.compile(r"\d{4}-\d\d-\d\d [0-9:.]{12}")
 
 
-def test_the_commands_print_what_is_shown(tmp_path, monkeypatch):
+def test_offsite_guide_commands_print_documented_output(tmp_path, monkeypatch):
     [spec] = [text for _, text in BLOCKS if text.startswith("# home.vol")]
     (tmp_path / "home.vol").write_text(spec)
     examples = [(text, BLOCKS[at + 1][1]) for at, (kind, text) in enumerate(BLOCKS) if kind == "sh"]

@@ -144,7 +144,7 @@ def test_every_console_example_has_a_scenario() -> None:
 
 
 @pytest.mark.parametrize("title", SCENARIOS)
-def test_console_example(title: str, run: Run, tmp_path: Path) -> None:
+def test_console_example_has_documented_output_and_exit_status(title: str, run: Run, tmp_path: Path) -> None:
     scenario = SCENARIOS[title]
     for number, block in enumerate(SESSIONS[title]):
         prepare(run, scenario.between if number else scenario.before)
@@ -156,13 +156,13 @@ def test_console_example(title: str, run: Run, tmp_path: Path) -> None:
     assert (bool(others) and all(each == first for each in others)) == scenario.equal
 
 
-def test_removing_a_working_replica(run: Run) -> None:
+def test_working_replica_can_be_forgotten_after_removal_from_spec(run: Run) -> None:
     prepare(run, "! volgraph forget photos.vol b\nsed -i 's/subvolumes a b/subvolumes a/' photos.vol")
     prepare(run, "! volgraph status --check photos.vol\nvolgraph forget photos.vol b")
     assert run("volgraph status --check photos.vol") == (0, "")
 
 
-def test_two_servers(tmp_path: Path) -> None:
+def test_two_server_guide_example_runs_as_documented(tmp_path: Path) -> None:
     script = next(text for language, text in code_blocks("docs/guide/servers.md") if language == "sh")
     client = spec_in("servers", "client.vol")
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:

@@ -1,4 +1,4 @@
-"""docs/reference/options.md has every option type, and its program prints what it says."""
+"""docs/reference/options.md lists every option type, and its program prints the documented output."""
 
 import re
 import subprocess
@@ -23,12 +23,12 @@ ROWS = dict(re.findall(r"^\| `(\w+)(?:\([^`]*\))?` \| (.*?) \|", PAGE, re.MULTIL
 READ_ALIKE = ("integer", "boolean", "size", "percent", "share", "duration")
 
 
-def test_the_page_has_every_type() -> None:
+def test_options_page_lists_every_option_type() -> None:
     assert {name for name in ROWS if hasattr(options, name)} == TYPES
 
 
 @pytest.mark.parametrize("name", READ_ALIKE)
-def test_the_values_on_the_page_are_read(name: str) -> None:
+def test_documented_option_values_parse(name: str) -> None:
     kind = getattr(options, name)
     kind = kind if isinstance(kind, OptionType) else kind(*[None] * len(signature(kind).parameters))
 
@@ -36,7 +36,7 @@ def test_the_values_on_the_page_are_read(name: str) -> None:
     assert [value for value in values if value != "PB" and kind.read(value) is None] == []
 
 
-def test_the_program_prints_what_the_page_says_and_can_be_explained(tmp_path: Path) -> None:
+def test_options_example_prints_documented_output_and_supports_explain(tmp_path: Path) -> None:
     program, printed = re.search(r"```python\n(.*?)```.*?```text\n(.*?)```", PAGE, re.DOTALL).groups()  # type: ignore[union-attr]
     (tmp_path / "retry.py").write_text(program)
     (command,) = re.findall(r"`volgraph (explain .*?)`", PAGE)

@@ -81,7 +81,7 @@ def status(spec: str) -> dict:
     return json.loads(command("status", *PLUGIN, "--format", "json", spec).stdout)
 
 
-def test_it_imports_only_the_translator_api() -> None:
+def test_plugin_mirror_imports_only_the_public_translator_api() -> None:
     source = ast.parse((ROOT / "examples/plugin_mirror.py").read_text())
     imports = [node for node in ast.walk(source) if isinstance(node, ast.ImportFrom) and "volgraph" in str(node.module)]
 
@@ -98,7 +98,7 @@ def test_status_shows_what_is_pending_and_what_is_offline(spec: str, tmp_path: P
     assert status(spec)["verdict"] == "degraded"
 
 
-def test_heal_repairs_it(spec: str, tmp_path: Path) -> None:
+def test_heal_command_repairs_plugin_mirror(spec: str, tmp_path: Path) -> None:
     assert command("heal", *PLUGIN, "--info", spec).returncode == 1
     done = command("heal", *PLUGIN, "--format", "json", spec)
 
@@ -109,7 +109,7 @@ def test_heal_repairs_it(spec: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.anyio
-async def test_keep_repairs_it_and_reports_that(spec: str, tmp_path: Path) -> None:
+async def test_keeper_heals_plugin_mirror_and_emits_event(spec: str, tmp_path: Path) -> None:
     healed = anyio.Event()
 
     class OnHealed(logging.Handler):
@@ -130,7 +130,7 @@ async def test_keep_repairs_it_and_reports_that(spec: str, tmp_path: Path) -> No
 
 
 @pytest.mark.anyio
-async def test_keep_reports_a_replica_that_is_lost_and_back(spec: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_keeper_reports_loss_and_return_of_plugin_replica(spec: str, caplog: pytest.LogCaptureFixture) -> None:
     def outages() -> list[tuple[str, str, str]]:
         events = filter(None, map(event_fields, caplog.records))
         return [(each["event"], each["mirror"], each["copy"]) for each in events if each["event"] in ("lost", "back")]
@@ -148,7 +148,7 @@ async def test_keep_reports_a_replica_that_is_lost_and_back(spec: str, caplog: p
 
 
 @pytest.mark.anyio
-async def test_its_backup_can_be_ejected_and_its_primary_cannot(spec: str) -> None:
+async def test_plugin_mirror_ejects_backup_but_refuses_primary(spec: str) -> None:
     async with volgraph.open(spec, types={"example/backup": import_module("plugin_mirror").Backup}) as volume:
         with pytest.raises(OSError) as refused:
             await volume.admin.eject("a")
@@ -159,7 +159,7 @@ async def test_its_backup_can_be_ejected_and_its_primary_cannot(spec: str) -> No
         assert await volume.read_bytes("/edited") == b"second"
 
 
-def test_the_eject_command_takes_it(spec: str) -> None:
+def test_eject_command_supports_plugin_mirror(spec: str) -> None:
     assert [command("eject", *PLUGIN, spec, name).returncode for name in "ab"] == [1, 0]
 
 
@@ -174,7 +174,7 @@ class Opaque(Translator):
 
 
 @pytest.mark.anyio
-async def test_a_cluster_that_is_not_healable_is_not_reported_as_healed() -> None:
+async def test_heal_of_non_healable_cluster_reports_unsupported() -> None:
     async with volgraph.open(Opaque("twin", [Memory("a"), Memory("b")])) as volume:
         for report in (await volume.heal(verify=True), await volume.pending()):
             assert [item.code for item in report.failed] == [HealCode.UNSUPPORTED]

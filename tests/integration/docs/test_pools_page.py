@@ -11,7 +11,7 @@ from volgraph.translators.cluster.unify.scheduler import Room
 BLOCKS = code_blocks("docs/guide/unify.md")
 
 
-def test_the_commands_print_what_is_shown(tmp_path: Path) -> None:
+def test_pool_guide_commands_print_documented_output(tmp_path: Path) -> None:
     [spec] = [text for _, text in BLOCKS if text.startswith("# pool.vol")]
     (tmp_path / "pool.vol").write_text(spec)
     examples = [(text, BLOCKS[at + 1][1]) for at, (kind, text) in enumerate(BLOCKS) if kind == "sh"]
@@ -21,7 +21,7 @@ def test_the_commands_print_what_is_shown(tmp_path: Path) -> None:
         assert shell(script, tmp_path) == output
 
 
-def test_the_policy_prefers_the_smallest_child() -> None:
+def test_example_placement_policy_prefers_smallest_child() -> None:
     names: dict[str, Any] = {}
     exec(dict(BLOCKS)["python"], names)
     large, small = Room("large", total=2), Room("small", total=1)

@@ -11,7 +11,7 @@ from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
 
 
-def test_the_examples_run_exactly_as_printed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_readme_examples_run_exactly_as_printed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # the other plugins take a second to load
     monkeypatch.setenv("PYTEST_PLUGINS", "volgraph.testing.plugin")
     output = ""
@@ -25,7 +25,7 @@ def test_the_examples_run_exactly_as_printed(tmp_path: Path, monkeypatch: pytest
     assert re.search(r"^2 passed in ", output, re.MULTILINE)
 
 
-def test_the_install_commands_name_existing_extras_and_targets() -> None:
+def test_install_commands_name_existing_extras_and_targets() -> None:
     """The tests run in an installed environment, so they check these commands instead of running them."""
     text = (ROOT / "README.md").read_text()
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

@@ -43,7 +43,7 @@ def section(page: str, heading: str) -> str:
     return re.search(rf"^#+ {heading}\n(.*?)(?=^#|\Z)", read(page), re.MULTILINE | re.DOTALL)[1]
 
 
-def test_the_committed_pages_are_current() -> None:
+def test_generated_reference_pages_are_up_to_date() -> None:
     texts = {str(path.relative_to(REFERENCE)): path.read_text() for path in REFERENCE.rglob("*.md")}
     committed = {name: text for name, text in texts.items() if text.startswith(GENERATED)}
 
@@ -132,7 +132,7 @@ def test_every_contract_is_listed() -> None:
 # --- translators ------------------------------------------------------------------------------------------------------
 
 
-def test_the_index_links_to_every_page_and_names_every_type_and_class() -> None:
+def test_translator_index_lists_every_page_type_and_class() -> None:
     index = read("translators/README.md")
     names = [*translators.__all__, *(name for names in CLASSES.values() for name in names)]
 
@@ -141,7 +141,7 @@ def test_the_index_links_to_every_page_and_names_every_type_and_class() -> None:
 
 
 @pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: cls.__name__)
-def test_the_page_and_explain_give_each_key_with_its_python_keyword(
+def test_reference_and_explain_list_python_keyword_of_each_option(
     cls: type[Translator], capsys: pytest.CaptureFixture[str]
 ) -> None:
     page = read(f"translators/{home_of(cls).replace('/', '-')}.md")
@@ -155,14 +155,14 @@ def test_the_page_and_explain_give_each_key_with_its_python_keyword(
     assert dict(re.findall(r"^\| `(\S+)`<br>`(\w+)=`", page, re.MULTILINE)) == explained
 
 
-def test_the_released_command_writes_the_pages(tmp_path: Path) -> None:
+def test_released_pages_command_still_writes_translator_pages(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-m", "volgraph.commands.pages", tmp_path], check=True)
 
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == pages()
 
 
 @pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: cls.__name__)
-def test_the_docstring_has_an_example_that_parses_and_links(cls: type[Translator]) -> None:
+def test_translator_docstring_example_parses_and_links(cls: type[Translator]) -> None:
     example = example_of(cls)
     given = set(" ".join(re.findall(r"(?:subvolumes|option namespace) (.+)", example)).split())
     below = given - set(re.findall(r"volume (\S+)\n", example))
@@ -173,7 +173,7 @@ def test_the_docstring_has_an_example_that_parses_and_links(cls: type[Translator
 
 
 @pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: cls.__name__)
-def test_every_option_says_what_it_means(cls: type[Translator]) -> None:
+def test_every_option_has_help_text(cls: type[Translator]) -> None:
     assert [option.key for option in options_of(cls) if not option.help] == []
 
 

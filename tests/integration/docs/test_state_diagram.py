@@ -20,7 +20,7 @@ def diagram():
     return "\n".join(lines) + "\n"
 
 
-def test_the_diagram_shows_the_transition_table():
+def test_diagram_shows_transition_table():
     if os.environ.get("REGENERATE"):
         PAGE.write_text(DIAGRAM.sub(diagram(), PAGE.read_text()))
 

@@ -9,7 +9,7 @@ EXAMPLE, UNSAFE, REPORT = (text for _, text in code_blocks("docs/guide/state-mac
 
 
 @pytest.mark.parametrize("arguments", ["Mirror, examples=5", pytest.param("Mirror", marks=pytest.mark.soak)])
-def test_the_example_passes(arguments):
+def test_state_machine_example_passes(arguments):
     names = {"__name__": "test_stack"}
     exec(EXAMPLE.replace("check_stack(Mirror)", f"check_stack({arguments})"), names)
 
@@ -17,7 +17,7 @@ def test_the_example_passes(arguments):
     assert len(EXAMPLE.splitlines()) <= 30
 
 
-def test_the_report_is_as_shown_and_replays():
+def test_state_machine_failure_report_matches_guide_and_replays():
     names = {"__name__": "test_stack"}
     for program in (EXAMPLE + UNSAFE, REPORT.partition("replay: ")[2]):
         with pytest.raises(CheckFailed) as caught:

@@ -17,14 +17,14 @@ BRICK, PROGRAM, OUTPUT, TESTS = (text for _, text in code_blocks("docs/guide/sto
 FsspecBrick = runpy.run_path(str(ROOT / "examples/fsspec_brick.py"))["FsspecBrick"]
 
 
-def test_the_program_prints_what_is_shown(tmp_path):
+def test_sqlite_brick_example_prints_documented_output(tmp_path):
     (tmp_path / "sqlite_brick.py").write_text(BRICK)
     (tmp_path / "mirror_to_sqlite.py").write_text(PROGRAM)
 
     assert shell("python mirror_to_sqlite.py", tmp_path) == OUTPUT
 
 
-def test_the_pages_test_passes(tmp_path, monkeypatch):
+def test_sqlite_brick_passes_its_documented_test(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "sqlite_brick", ModuleType("sqlite_brick"))
     unsynced = BRICK.replace('db.execute("CREATE', 'db.execute("PRAGMA synchronous=OFF").execute("CREATE')  # for speed
     exec(unsynced, vars(sys.modules["sqlite_brick"]))
@@ -34,13 +34,13 @@ def test_the_pages_test_passes(tmp_path, monkeypatch):
     names["test_brick"](tmp_path)
 
 
-def test_the_fsspec_brick_passes_the_kit(tmp_path):
+def test_fsspec_brick_passes_kit(tmp_path):
     numbers = count()
 
     testing.check_translator(brick=lambda: FsspecBrick("url", url=f"memory://{tmp_path}/{next(numbers)}"), examples=1)
 
 
-def test_the_fsspec_brick_stores_plain_files_and_restores_a_lost_disk(tmp_path):
+def test_fsspec_brick_stores_plain_files_and_restores_lost_disk(tmp_path):
     disk, store = tmp_path / "disk", tmp_path / "my store"
     disk.mkdir()
 

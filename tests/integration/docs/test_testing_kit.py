@@ -48,7 +48,7 @@ def load(monkeypatch):
     "tests", [pytest.param(SHORT_TESTS, id="short"), pytest.param(TESTS, id="as shown", marks=pytest.mark.soak)]
 )
 @pytest.mark.parametrize("name", re.findall(r"def (test_\w+)", TESTS))
-def test_the_cache_passes(load, name, tests):
+def test_example_cache_passes_its_documented_tests(load, name, tests):
     load(CACHE, tests)[name]()
 
 
@@ -67,17 +67,17 @@ def replayed(report, arguments, names):
     return f"{caught.value}\n"
 
 
-def test_the_steps_against_a_directory_replay(load):
+def test_documented_directory_comparison_failure_replays(load):
     assert replayed(DIFFERENCE, "over_child", load(STALE_CACHE)) == DIFFERENCE
 
 
-def test_the_scene_replays(load):
+def test_documented_consistency_failure_replays(load):
     assert whole_seconds(replayed(TIMELINE, "over_mirror, copies=3", load(STALE_CACHE))) == whole_seconds(TIMELINE)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", ["test_translator", "test_acknowledged_writes"])
-def test_the_searches_find_the_stale_cache(load, name):
+def test_searches_find_stale_cache(load, name):
     with pytest.raises(testing.CheckFailed):
         load(STALE_CACHE)[name]()
 
@@ -86,14 +86,14 @@ def test_the_searches_find_the_stale_cache(load, name):
     ("program", "output"),
     [("class Retry", "replay: check_faults"), ("scene = ", "cannot be read"), ("class NoXdata", "no-resurrection")],
 )
-def test_the_programs_fail_as_shown(program, output):
+def test_buggy_examples_fail_with_documented_reports(program, output):
     with pytest.raises(testing.CheckFailed) as caught:
         exec(block(program), {"__name__": "page"})
 
     assert shown(block(output), str(caught.value))
 
 
-def test_the_declared_contract_is_the_only_one_that_the_translator_changes():
+def test_scratch_example_skips_only_its_declared_contract():
     names = {"__name__": "page"}
     exec(block("class Scratch"), names)
 
@@ -105,14 +105,14 @@ def test_linearizability_example_passes():
     exec(block("linearizable=True"), {"__name__": "page"})
 
 
-def test_the_page_lists_every_stage():
+def test_kit_guide_lists_every_stage():
     page = (ROOT / "docs/guide/testing-kit.md").read_text()
 
     assert [stage for stage in STAGES if f"`{stage}`" not in page] == []
 
 
 @pytest.mark.parametrize(("page", "name"), [("quickstart", "Audit"), ("testing-kit", "Scratch")])
-def test_translator_of_a_page_passes(page, name):
+def test_guide_translators_pass_check_translator(page, name):
     """The other pages call `check_translator` themselves."""
     names = {"__name__": "page"}
     exec(next(text for _, text in code_blocks(f"docs/guide/{page}.md") if f"class {name}(" in text), names)
@@ -124,11 +124,11 @@ def test_quota_example_passes_although_it_fills_up():
     testing.check_translator(lambda child: Quota("q", [child], limit="1MB"), allowed_errors=[errno.EDQUOT], examples=1)
 
 
-def test_mirror_example_passes():
+def test_mirror_example_passes_check_translator():
     testing.check_translator(lambda children: Backup("backup", children), children=2, examples=1)
 
 
-def test_the_example_of_the_requirements_for_a_replica_passes(capsys):
+def test_replica_requirements_example_passes_its_contracts(capsys):
     (_, program), (_, warning) = code_blocks("docs/guide/replica-requirements.md")
     exec(program, {"__name__": "page"})
 

@@ -39,18 +39,18 @@ def meter(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["meter.py", "test_meter.py", "pyproject.toml"])
-def test_the_page_shows_the_example_package(name):
+def test_guide_matches_files_of_example_plugin_package(name):
     """The packaging tests install that package and run its tests."""
     assert (ROOT / "examples/plugin" / name).read_text() in [text for _, text in code_blocks(PAGE)]
 
 
-def test_the_meter_counts(meter, capsys):
+def test_meter_example_prints_documented_counts(meter, capsys):
     exec(program("from meter import Meter\nfrom volgraph.translators"), {})
 
     assert capsys.readouterr().out in blocks("text")
 
 
-def test_the_quota_is_the_example_and_refuses_a_write(monkeypatch, capsys):
+def test_quota_listing_matches_example_and_refuses_a_write(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "quota", quota)
     exec(program("from quota import"), {})
 
@@ -58,17 +58,17 @@ def test_the_quota_is_the_example_and_refuses_a_write(monkeypatch, capsys):
     assert capsys.readouterr().out in blocks("text")
 
 
-def test_the_spec_is_valid(meter, tmp_path):
+def test_meter_spec_check_prints_documented_output(meter, tmp_path):
     (spec,), (line,) = blocks("vol"), (text for text in blocks("sh") if "--plugin" in text)
     (tmp_path / "meter.vol").write_text(spec)
 
     assert command(*shlex.split(line)[1:]).stdout in blocks("text")
 
 
-def test_the_group_is_up_while_all_children_are():
+def test_group_example_is_up_only_while_all_children_are():
     names = {}
     exec(program("class Group"), names)
-    a, b = (testing.Fated(name, [Memory(f"{name}-disk")]) for name in "ab")
+    a, b = (testing.FaultInjector(name, [Memory(f"{name}-disk")]) for name in "ab")
     group = names["Group"]("group", [a, b])
 
     async def main():
@@ -89,7 +89,7 @@ def test_the_group_is_up_while_all_children_are():
 
 
 @pytest.mark.parametrize("feature", [each for each in MASKED_BY if each != "compound"])
-def test_the_table_of_features_names_the_fops_that_mask_each(feature):
+def test_feature_table_lists_the_masking_fops(feature):
     (row,) = (line for line in PAGE.read_text().splitlines() if line.startswith("| `") and f"`{feature}`" in line)
 
     assert row.endswith(f"| {', '.join(f'`{fop}`' for fop in MASKED_BY[feature])} |")

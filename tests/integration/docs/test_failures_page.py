@@ -6,7 +6,7 @@ from tests.support.commands import shell
 from tests.support.docs import code_blocks
 
 
-def test_a_lost_reply_does_what_the_page_on_failures_says(tmp_path: Path) -> None:
+def test_lost_reply_example_prints_documented_output(tmp_path: Path) -> None:
     blocks = dict(code_blocks("docs/design/failures.md"))
     (tmp_path / "lost_reply.py").write_text(blocks["python"])
 
