@@ -147,9 +147,9 @@ class BlockTransform(Translator):
 
         Entries for one replica were journaled by the mirror, and have plain sizes already.
         """
-        if entry.copy != ALL_REPLICAS or entry.stood.size <= 0:
+        if entry.copy != ALL_REPLICAS or entry.pre_image.size <= 0:
             return entry
-        return attrs.evolve(entry, stood=attrs.evolve(entry.stood, size=self.plain_size(entry.stood.size)))
+        return attrs.evolve(entry, pre_image=attrs.evolve(entry.pre_image, size=self.plain_size(entry.pre_image.size)))
 
     # --- fops that leave the contents alone ---------------------------------------------------------------------------
 

@@ -193,7 +193,7 @@ NOTHING = PreImage()
 UNKNOWN = PreImage(size=_UNKNOWN)
 """Any object may have been there. GlusterFS clients record only the name."""
 _SHORT = {NOTHING: "-", UNKNOWN: "?"}
-_OF_SHORT = {text: stood for stood, text in _SHORT.items()}
+_OF_SHORT = {text: pre_image for pre_image, text in _SHORT.items()}
 
 
 _SIGNS = {_OURS: "!", _EMPTY: "="}
@@ -233,7 +233,7 @@ class MissedChange:
 
     name: bytes
     copy: str
-    stood: PreImage
+    pre_image: PreImage
 
 
 @lru_cache(maxsize=1024)
@@ -248,7 +248,7 @@ def is_replica_tag(text: str) -> bool:
 
 def pack(entries: Iterable[MissedChange]) -> bytes:
     """Encode entries for xdata."""
-    return b"".join([_packed(entry.name, entry.copy.encode(), entry.stood.text) for entry in entries])
+    return b"".join([_packed(entry.name, entry.copy.encode(), entry.pre_image.text) for entry in entries])
 
 
 def pack_pre_image(name: bytes, iatt: Iatt) -> bytes:
@@ -289,8 +289,8 @@ class Standing(Mapping[str, bytes]):
         return 1
 
 
-def _packed(name: bytes, copy: bytes, stood: str) -> bytes:
-    return _LENGTHS.pack(len(name), len(copy), len(stood)) + name + copy + stood.encode()
+def _packed(name: bytes, copy: bytes, pre_image: str) -> bytes:
+    return _LENGTHS.pack(len(name), len(copy), len(pre_image)) + name + copy + pre_image.encode()
 
 
 def unpack(packed: object) -> Iterator[MissedChange]:
@@ -301,12 +301,14 @@ def unpack(packed: object) -> Iterator[MissedChange]:
         lengths = _LENGTHS.unpack_from(data, at)
         name_at = at + _LENGTHS.size
         copy_at = name_at + lengths[0]
-        stood_at = copy_at + lengths[1]
-        at = stood_at + lengths[2]
+        pre_image_at = copy_at + lengths[1]
+        at = pre_image_at + lengths[2]
         if at > len(data):
             return
-        name, copy, stood = data[name_at:copy_at], data[copy_at:stood_at], data[stood_at:at]
-        yield MissedChange(name, copy.decode("ascii", "replace"), PreImage.from_text(stood.decode("ascii", "replace")))
+        name, copy, pre_image = data[name_at:copy_at], data[copy_at:pre_image_at], data[pre_image_at:at]
+        yield MissedChange(
+            name, copy.decode("ascii", "replace"), PreImage.from_text(pre_image.decode("ascii", "replace"))
+        )
 
 
 # --- the value of `volgraph.stood` for unlink, rmdir and rename -------------------------------------------------------
@@ -393,7 +395,7 @@ def object_of(asked: object) -> tuple[Gfid, bytes]:
 
 def retag(packed: bytes, tags: Mapping[str, str]) -> bytes:
     """Return the packed entries with their replica tags mapped through `tags`."""
-    return pack(MissedChange(entry.name, tags.get(entry.copy, entry.copy), entry.stood) for entry in unpack(packed))
+    return pack(MissedChange(entry.name, tags.get(entry.copy, entry.copy), entry.pre_image) for entry in unpack(packed))
 
 
 def retag_request(asked: bytes, tags: Mapping[str, str]) -> bytes:

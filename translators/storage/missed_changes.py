@@ -140,7 +140,7 @@ class ChangeJournal(ABC):
         if not isinstance(name := call.asked(ONE_NAME_KEY), bytes):
             return self.page(gfid, after)
         check_name(NULL_GFID, name)  # the name becomes a path component, and a peer may send any bytes
-        return pack(MissedChange(name, copy, stood) for copy, stood in sorted(self._parts(gfid, name).items()))
+        return pack(MissedChange(name, copy, pre_image) for copy, pre_image in sorted(self._parts(gfid, name).items()))
 
     def forget_requested(self, call: Call) -> None:
         """Handle a removexattr of the root: delete the entries named in xdata.
@@ -152,7 +152,7 @@ class ChangeJournal(ABC):
         if not self.forget(gfid, copy.removeprefix(PART).decode("ascii", "replace"), FORGET_BATCH):
             raise fail(errno.EAGAIN, gfid.text)
 
-    def stood(self, gone: Iatt | None, moved: Iatt | None = None) -> Xdata:
+    def pre_image_xdata(self, gone: Iatt | None, moved: Iatt | None = None) -> Xdata:
         """Return the reply xdata for a call that removes, replaces or renames objects.
 
         It identifies each object, and includes any journaled pre-images of its contents.
@@ -180,14 +180,14 @@ class ChangeJournal(ABC):
                 continue
             with _IgnoreNoSpace():
                 if entry.name:
-                    self._note_named(entry.copy, entry.stood)
+                    self._note_named(entry.copy, entry.pre_image)
                 parts = self._parts(gfid, entry.name)
                 known = parts.get(entry.copy, parts.get(ALL_REPLICAS))
-                if known is not None and entry.stood.gfid in self._gone:
+                if known is not None and entry.pre_image.gfid in self._gone:
                     self._keep_last_state(entry)
-                ours = entry.stood.is_ours and not entry.name
-                if known is None or (entry.stood != known and (known in (NOTHING, LACKED) or ours)):
-                    self._replace(gfid, entry.name, parts, {**parts, entry.copy: entry.stood})
+                ours = entry.pre_image.is_ours and not entry.name
+                if known is None or (entry.pre_image != known and (known in (NOTHING, LACKED) or ours)):
+                    self._replace(gfid, entry.name, parts, {**parts, entry.copy: entry.pre_image})
 
     def _keep_last_state(self, removed: MissedChange) -> None:
         """Journal the final state of a removed object under the object itself.
@@ -196,9 +196,9 @@ class ChangeJournal(ABC):
         has at the name is unknown, because it may have applied changes in between, and it may have the object under
         this name or another.
         """
-        gfid = removed.stood.gfid
+        gfid = removed.pre_image.gfid
         known = self._parts(gfid, b"")
-        last = _either(known.get(removed.copy, removed.stood), removed.stood)
+        last = _either(known.get(removed.copy, removed.pre_image), removed.pre_image)
         self._replace(gfid, b"", known, {**known, removed.copy: last})
 
     def drop_leftovers(self, gfid: Gfid, stored: Mapping[str, bytes], wanted: Mapping[str, bytes]) -> None:
@@ -227,7 +227,7 @@ class ChangeJournal(ABC):
         left, forgotten = False, 0
         for name in self._names(gfid) if copy else ():
             parts = self._parts(gfid, name)
-            rest = {other: stood for other, stood in parts.items() if other != copy}
+            rest = {other: pre_image for other, pre_image in parts.items() if other != copy}
             forgotten += len(rest) < len(parts)
             if most is not None and forgotten > most:
                 return False
@@ -275,14 +275,14 @@ class ChangeJournal(ABC):
             self._named = {}
             names = ((each, name) for each in self.directories() for name in self._names(each) if name)
             for directory, name in islice(names, NAMED_MAX):
-                for copy, stood in self._parts(directory, name).items():
-                    self._note_named(copy, stood)
+                for copy, pre_image in self._parts(directory, name).items():
+                    self._note_named(copy, pre_image)
         return self._named.pop(gfid, ())
 
-    def _note_named(self, copy: str, stood: PreImage) -> None:
-        if self._named is None or stood.gfid == NULL_GFID or stood.is_directory or stood.gfid in self._gone:
+    def _note_named(self, copy: str, pre_image: PreImage) -> None:
+        if self._named is None or pre_image.gfid == NULL_GFID or pre_image.is_directory or pre_image.gfid in self._gone:
             return
-        self._named[stood.gfid] = {copy, *self._named.pop(stood.gfid, ())}
+        self._named[pre_image.gfid] = {copy, *self._named.pop(pre_image.gfid, ())}
         if len(self._named) > NAMED_MAX:
             del self._named[next(iter(self._named))]
 
@@ -301,7 +301,7 @@ class ChangeJournal(ABC):
 
     def contents(self, gfid: Gfid) -> list[MissedChange]:
         """Return the pre-images of a file's contents, one for each replica that missed a change."""
-        return [MissedChange(b"", copy, stood) for copy, stood in sorted(self._parts(gfid, b"").items())]
+        return [MissedChange(b"", copy, pre_image) for copy, pre_image in sorted(self._parts(gfid, b"").items())]
 
     def page(self, gfid: Gfid, after: bytes) -> bytes:
         """Return one packed page of the entries for the names that follow `after`."""
@@ -311,7 +311,7 @@ class ChangeJournal(ABC):
         page = bytearray()
         for at in range(bisect_right(names, after) if after else 0, len(names)):
             parts = self._parts(gfid, names[at])
-            page += pack(MissedChange(names[at], copy, stood) for copy, stood in sorted(parts.items()))
+            page += pack(MissedChange(names[at], copy, pre_image) for copy, pre_image in sorted(parts.items()))
             if len(page) >= PAGE_BYTES:
                 break
         if not page:

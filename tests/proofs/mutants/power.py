@@ -17,7 +17,7 @@ from volgraph.translators.cluster.afr import afr as afr_module
 from volgraph.translators.cluster.afr.heal import daemon, resync
 from volgraph.translators.cluster.afr.heal.context import HealContext
 from volgraph.translators.cluster.afr.membership.reconfigure import blame_everything
-from volgraph.translators.cluster.afr.replicas import UncleanReplicas
+from volgraph.translators.cluster.afr.replicas import SuspectReplicas
 from volgraph.translators.cluster.unify import Unify, under_afr
 from volgraph.translators.common.missed_changes import PreImage
 from volgraph.translators.storage.memory import Memory
@@ -73,17 +73,17 @@ async def blame_that_a_loss_of_power_brings_back() -> None:
 
 
 def a_pair_is_suspect_only_where_both_are() -> AbstractContextManager[object]:
-    def decisive(self: UncleanReplicas) -> bool:
+    def decisive(self: SuspectReplicas) -> bool:
         return bool(self.children) and not self._replicas.up - self.children
 
-    return mock.patch.object(UncleanReplicas, "decisive", property(decisive))
+    return mock.patch.object(SuspectReplicas, "decisive", property(decisive))
 
 
 def a_unify_says_nothing_of_its_nodes() -> AbstractContextManager[object]:
     async def shown(members: object, call: Call, entry: LookedUp) -> LookedUp:
         return entry
 
-    return mock.patch.object(under_afr, "with_unclean_flag", shown)
+    return mock.patch.object(under_afr, "with_suspect_flag", shown)
 
 
 Above = Callable[[Sequence[Translator], Sequence[Translator]], Translator]
@@ -130,7 +130,7 @@ async def what_a_pair_below_a_unify_has_lost() -> None:
 
 def trusts_whom_it_is_told_to() -> AbstractContextManager[object]:
     async def trusted(afr: Afr, *_: object) -> Acknowledged:
-        for child in sorted(afr.unclean.children):
+        for child in sorted(afr.suspects.children):
             await resync._trust(afr, child)
         return Acknowledged()
 
@@ -156,7 +156,7 @@ async def attributes_that_a_copy_beside_a_good_one_has_lost() -> None:
 
 
 def whoever_has_a_name_is_right() -> AbstractContextManager[object]:
-    return mock.patch.object(UncleanReplicas, "silent", return_value=frozenset())
+    return mock.patch.object(SuspectReplicas, "silent", return_value=frozenset())
 
 
 async def a_file_that_was_removed() -> None:
@@ -196,8 +196,8 @@ def blames_suspects_on_record() -> Iterator[None]:
 
     async def owing(afr: Afr) -> None:
         await before(afr)
-        for child in sorted(afr.unclean.rebuilding):
-            await blame_everything(afr, child, afr.replicas.up - afr.unclean.children)
+        for child in sorted(afr.suspects.rebuilding):
+            await blame_everything(afr, child, afr.replicas.up - afr.suspects.children)
 
     with mock.patch.object(daemon, "before_full_heal", owing):
         yield

@@ -196,7 +196,7 @@ def a_rename_makes_every_copy_good() -> Iterator[None]:
     async def renamed(self: Afr, call: Call, old: Loc, new: Loc) -> Renamed:
         reply = await rename(self, call, old, new)
         state = self.replicas.inodes[reply.iatt.gfid]
-        state.generation, state.readable = self.replicas.generation, frozenset(self.replicas.up)
+        state.epoch, state.readable = self.replicas.epoch, frozenset(self.replicas.up)
         return reply
 
     with mock.patch.object(Afr, "rename", renamed):
@@ -222,7 +222,7 @@ def who_cannot_be_asked_is_never_good_again() -> Iterator[None]:
             return await inspect(afr, call, gfid)
         except OSError:
             state = afr.replicas.inodes[gfid]
-            state.generation, state.readable = afr.replicas.generation, frozenset()
+            state.epoch, state.readable = afr.replicas.epoch, frozenset()
             raise
 
     with mock.patch.object(inspection, "inspect", once):

@@ -20,7 +20,7 @@ from volgraph.translators.cluster.afr.assembly import Assembly
 from volgraph.translators.cluster.afr.heal import data, resync
 from volgraph.translators.cluster.afr.membership import reconfigure
 from volgraph.translators.cluster.afr.read import lookup
-from volgraph.translators.cluster.afr.replicas import UncleanReplicas
+from volgraph.translators.cluster.afr.replicas import SuspectReplicas
 from volgraph.translators.cluster.afr.scan import JoinedIndices
 from volgraph.translators.cluster.afr.txn import dir_write, inode_write, transaction
 
@@ -142,7 +142,7 @@ TREES = (
     Mutant(
         "L75",
         "a served mirror forgets its power loss before the mirror above has healed it",
-        replacing(UncleanReplicas, "report_to_mirror_above", do_nothing),
+        replacing(SuspectReplicas, "report_to_mirror_above", do_nothing),
         by_test(
             "differences-recorded", scenarios.what_a_served_mirror_lost_with_its_power_is_healed_from_above, ["n0"]
         ),

@@ -293,7 +293,7 @@ def what_a_served_mirror_lost_with_its_power_is_healed_from_above(sites):
                 assert contents_of_bricks(tree, "/f")["n00"] == b"synced"
             assert set(contents_of_bricks(tree, "/f").values()) == {b"synced, and not synced"}
             assert (await tree.vol.health()).verdict == "healthy"
-            assert not tree.nodes["n"].unclean.children
+            assert not tree.nodes["n"].suspects.children
 
     run(main, seed=1)
 
@@ -318,7 +318,7 @@ def served_mirrors_that_all_lost_power_are_compared_only_after_each_has_healed_i
             await anyio.sleep(60)
             for name in ("n", "n0", "n1", "n"):
                 with suppress(OSError):
-                    await tree.nodes[name].heal(full=bool(tree.nodes[name].unclean.children))
+                    await tree.nodes[name].heal(full=bool(tree.nodes[name].suspects.children))
             assert set(contents_of_bricks(tree, "/f").values()) == {b"newer"}
 
     run(main, seed=1)
@@ -395,7 +395,7 @@ def changes_that_only_a_lost_leaf_had_are_restored_from_another_site(quorum, dec
                 await command.heal(full=True)
             await anyio.sleep(60)
 
-            assert tree.nodes["n"].unclean.children == {0}
+            assert tree.nodes["n"].suspects.children == {0}
             assert await tree.vol.listdir("/") == ["f"]
             assert await tree.vol.read_bytes("/f") == b"new"
             await tree.vol.heal(verify=True)
@@ -403,7 +403,7 @@ def changes_that_only_a_lost_leaf_had_are_restored_from_another_site(quorum, dec
                 assert tree.nodes[brick].image().keys() == {"/", "/f"}
             assert set(contents_of_bricks(tree, "/f").values()) == {b"new"}
             if decision == "accept":  # else the inner server has yet to be restarted without the leaf
-                assert not tree.nodes["n"].unclean.children
+                assert not tree.nodes["n"].suspects.children
             finished.set()
 
     run(main, seed=1)

@@ -5,7 +5,7 @@ Modules, in reading order:
     afr            the fop table
     options        the options and their validation; per-file replica counts
     replica_set    state and interfaces shared by all components; read replica selection
-    replicas       the online replicas, cached object state, unclean replicas, clock skew
+    replicas       the online replicas, cached object state, suspect replicas, clock skew
     assembly       construction, child events and operator commands
     changelog      on-disk pending counters and dirty flags, and their keys
     journal        the change journal: missed entries and their pre-images

@@ -89,7 +89,7 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
 
     async def history(self) -> HealHistory:
         afr, history = self.afr, await history_of(self.afr)
-        changed = await last_change(afr) if 0 < len(afr.replicas.up) < len(afr.children) else None
+        changed = await last_change(afr) if afr.replicas.up and not afr.replicas.all_online else None
         leaves = tuple((await stored_leaves(afr)).items())
         return HealHistory(history.healed_at or None, history.compared_at or None, changed, leaves)
 
@@ -339,7 +339,7 @@ async def _require_complete_replica(afr: Assembly, leaving: int) -> None:
     if not others or not replicas.quorum.met(others):
         status = Remedy("to see why", ("volgraph", "status", SPEC))
         raise refusal(errno.EBUSY, f"{afr.name} needs {name}: too few other replicas are online", status)
-    complete = others - replicas.resyncing - afr.unclean.children - replicas.keys.arbiters
+    complete = others - replicas.resyncing - afr.suspects.children - replicas.keys.arbiters
     marked, has_conflict = sorted(await afr.crawler.candidates(False)), False
     async for _, found in copies_with_counters(afr, marked):
         complete -= lacking(found)

@@ -206,7 +206,7 @@ class Afr(Assembly):
             await self.healer.compare(gfid)
             await readable_copies(self, self.replicas.own_call(), gfid)
         state = self.replicas.inodes.known(gfid)
-        if state is None or state.generation != self.replicas.generation or self.replicas.all_good(gfid):
+        if state is None or state.epoch != self.replicas.epoch or self.replicas.all_good(gfid):
             return
         if state.incomplete | state.file_arbiters >= self.replicas.up:
             return

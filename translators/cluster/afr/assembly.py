@@ -46,7 +46,7 @@ from .membership.state import State as MemberState
 from .read.inode_read import settle_inode
 from .reconcile.policy import Policy
 from .replica_set import Healer, ReadChoice, ReplicaSet
-from .replicas import Clocks, OfflineLog, OutdatedReplicas, Replicas, UncleanReplicas
+from .replicas import Clocks, OfflineLog, OutdatedReplicas, Replicas, SuspectReplicas
 from .scan import JoinedIndices
 from .status import AfrStatus, as_text
 from .strict import StrictMirror
@@ -95,8 +95,8 @@ class Assembly(ReplicaSet):
         self.fencing = Fencing(
             replicas, self.laggard_timeout, clock, self.update_members, lambda child: self.monitor.probe(child)
         )
-        self.unclean = UncleanReplicas(replicas)
-        self.clocks = Clocks(replicas, self.unclean, clock)
+        self.suspects = SuspectReplicas(replicas)
+        self.clocks = Clocks(replicas, self.suspects, clock)
         self.listing_cache = ListingCache(replicas, clock)
         self.choice = ReadChoice.from_options(self)
         self.choice.set_client_salt(salt[0])
@@ -156,10 +156,10 @@ class Assembly(ReplicaSet):
         elif isinstance(event, ChildDown):
             self.offline_log.went(child, event.reason)
             self.fencing.cut(child)
-            self.unclean.went(child)
+            self.suspects.went(child)
             self.monitor.link_down(child)
         elif isinstance(event, ChildChanged):
-            self.replicas.generation += 1
+            self.replicas.epoch += 1
             self.eager_locks.close_all_soon()  # a brick that reconnected below the child has none of their locks
             self.application_locks.changed(child)
             self.crawler.wake()
@@ -187,14 +187,14 @@ class Assembly(ReplicaSet):
 
         `better` means that a child connected or reported new state, so operations that failed may now succeed.
         """
-        members, was_unclean = self.replicas.members, self.unclean.decisive
+        members, was_suspect = self.replicas.members, self.suspects.decisive
         self.stale_markers.exchange()
         members.select_serving(self.fencing.fenced)
         online, active = members.in_state(MemberState.ONLINE), members.in_state(MemberState.ONLINE, MemberState.FENCED)
         arrived, departed = online - members.online, members.active - active
         self.offline_log.log_returns(active)
         for child in sorted(online ^ members.online):  # it holds none of the locks of the changes in flight
-            self.replicas.generation += 1
+            self.replicas.epoch += 1
             self.eager_locks.child_state_changed(child)
             for change in self.replicas.under_way:
                 change.live.discard(child)
@@ -215,7 +215,7 @@ class Assembly(ReplicaSet):
             for child in sorted(members.rolled_back & members.quarantined):
                 self.resync_markers.mark_rolled_back(child, self.monitor.generations.witnesses(child))
         self.degraded_locks.update()
-        self._notify_parents(better or self.unclean.decisive != was_unclean)
+        self._notify_parents(better or self.suspects.decisive != was_suspect)
 
     def _publish_outdated(self) -> None:
         self.degraded_locks.update()

@@ -320,7 +320,7 @@ class Keys:
 
     @property
     def suspect(self) -> str:
-        return superblock.keys(self.afr, ["unclean"])[0]
+        return superblock.keys(self.afr, ["suspect"])[0]
 
     def owned(self, name: str) -> bool:
         """Return whether this afr reserves the xattr."""

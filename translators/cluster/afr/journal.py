@@ -85,7 +85,7 @@ def _merged(entries: Sequence[AppliedEntry]) -> Journal:
     for entry, children in entries:
         for child in children:
             parts = found.setdefault(entry.name, {})
-            parts[child] = parts.get(child, entry.stood).joined(entry.stood)
+            parts[child] = parts.get(child, entry.pre_image).joined(entry.pre_image)
     return found
 
 
@@ -118,7 +118,7 @@ def contents_pre_images(pages: Iterable[Xattrs]) -> dict[str, PreImage]:
     found = dict[str, PreImage]()
     for entry in (entry for page in pages for entry in unpack(page.values.get(MISSED_KEY))):
         if entry.name == CONTENTS:
-            found[entry.copy] = found.get(entry.copy, entry.stood).joined(entry.stood)
+            found[entry.copy] = found.get(entry.copy, entry.pre_image).joined(entry.pre_image)
     return found
 
 
@@ -324,7 +324,7 @@ async def _applied(
     blamed = await _blamed(afr, call, gfid, witness) if unnamed else []
     ahead = [child for child in blamed if await _blames_for_entries(afr, call, gfid, child, witness)]
     about[ALL_REPLICAS] = [child for child in blamed if child not in ahead]
-    doubted = [(attrs.evolve(entry, stood=NOTHING), ahead) for entry in unnamed] if ahead else []
+    doubted = [(attrs.evolve(entry, pre_image=NOTHING), ahead) for entry in unnamed] if ahead else []
     return [*((entry, about.get(entry.copy, ())) for entry in entries), *doubted]
 
 
@@ -394,7 +394,9 @@ async def upper_journal_page(afr: ReplicaSet, call: Call) -> Xattrs:
     pages = [page for reply in replies if (page := list(unpack(reply.values.get(MISSED_KEY))))]
     end = min((page[-1].name for page in pages), default=b"")
     found = dict.fromkeys(entry for page in pages for entry in page if entry.name <= end)
-    return Xattrs({MISSED_KEY: pack(sorted(found, key=lambda each: (each.name, each.copy, not each.stood.is_ours)))})
+    return Xattrs(
+        {MISSED_KEY: pack(sorted(found, key=lambda each: (each.name, each.copy, not each.pre_image.is_ours)))}
+    )
 
 
 async def journal_from_above(afr: ReplicaSet, call: Call, child: int, gfid: Gfid) -> list[MissedChange]:
@@ -408,7 +410,7 @@ async def journal_from_above(afr: ReplicaSet, call: Call, child: int, gfid: Gfid
         owner = todo.pop()
         entries = [entry for entry in await read_journal(node, call, owner) if entry.copy not in own]
         found += entries if owner == gfid else [addressed_to(owner, entry) for entry in entries]
-        directories = {entry.stood.gfid for entry in entries if entry.stood.is_directory} - seen
+        directories = {entry.pre_image.gfid for entry in entries if entry.pre_image.is_directory} - seen
         seen |= directories
         todo += sorted(directories)
     return found

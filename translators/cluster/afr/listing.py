@@ -129,7 +129,7 @@ SECONDS_MAX = 10.0
 @define(eq=False)
 class Listed:
     state: tuple[int, int]
-    """The membership epoch (`Replicas.generation`) and the ctime of the directory."""
+    """The membership epoch and the ctime of the directory."""
     until: float
     names: Mapping[Gfid, Sequence[bytes]]
 
@@ -142,7 +142,7 @@ class ListingCache:
 
     async def of(self, gfid: Gfid, child: int, directory: Iatt) -> Sequence[bytes]:
         """Return the child's names for `gfid` in a directory, given the attributes it has just reported for that."""
-        key, state = (child, directory.gfid), (self._replicas.generation, directory.ctime_ns)
+        key, state = (child, directory.gfid), (self._replicas.epoch, directory.ctime_ns)
         listed = self._listed.get(key)
         if listed is None or listed.state != state or listed.until < self._clock.monotonic():
             names = defaultdict[Gfid, list[bytes]](list)

@@ -25,7 +25,7 @@ from .changelog import Counters, Kind
 from .listing import ListingCache
 from .membership.fencing import Fencing
 from .options import AfrSettings
-from .replicas import Clocks, OutdatedReplicas, Replicas, UncleanReplicas
+from .replicas import Clocks, OutdatedReplicas, Replicas, SuspectReplicas
 
 # --- read replica selection -------------------------------------------------------------------------------------------
 
@@ -179,7 +179,7 @@ class ReplicaSet(AfrSettings):
     replicas: Replicas = attrs.field(init=False, repr=False)
     outdated: OutdatedReplicas = attrs.field(init=False, repr=False)
     fencing: Fencing = attrs.field(init=False, repr=False)
-    unclean: UncleanReplicas = attrs.field(init=False, repr=False)
+    suspects: SuspectReplicas = attrs.field(init=False, repr=False)
     clocks: Clocks = attrs.field(init=False, repr=False)
     choice: ReadChoice = attrs.field(init=False, repr=False)
     listing_cache: ListingCache = attrs.field(init=False, repr=False)
@@ -209,14 +209,14 @@ class ReplicaSet(AfrSettings):
         """Whether enough replicas are online to heal safely.
 
         - With all replicas online, yes.
-        - With a quorum online, yes if any two quorums overlap and no replica is unclean. A quorum saw each change, so
-          some online replica knows of it. But only all other replicas together know what an unclean one lost.
+        - With a quorum online, yes if any two quorums overlap and no replica is suspect. A quorum saw each change, so
+          some online replica knows of it. But only all other replicas together know what a suspect one lost.
         - Otherwise no: an offline replica may have a change that no other has seen.
         """
-        if len(self.replicas.up) == len(self.children):
+        if self.replicas.all_online:
             return True
         quorum = self.replicas.quorum
-        return quorum.overlaps and quorum.met(self.replicas.up) and not self.unclean.children
+        return quorum.overlaps and quorum.met(self.replicas.up) and not self.suspects.children
 
     @cached_property
     def is_alone(self) -> bool:

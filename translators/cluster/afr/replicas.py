@@ -3,7 +3,7 @@
 - `Replicas`: the members, the quorum, and the cache of each object's good copies. A cached result is valid for one
   membership epoch, and until a caller is granted a lock.
 - `OfflineLog`: logs replicas that go offline and return.
-- `UncleanReplicas`: how to treat replicas that may have lost data in an unclean shutdown.
+- `SuspectReplicas`: how to treat replicas that may have lost data in an unclean shutdown.
 - `OutdatedReplicas`: tracks which replicas missed changes made by this client.
 - `Clocks`: clock skew between replicas.
 """
@@ -57,8 +57,8 @@ def version_of(child: int, iatt: Iatt) -> Version:
 class InodeState:
     """This client's cached knowledge of the copies of one object."""
 
-    generation: int = NO_EPOCH
-    """The membership epoch (`Replicas.generation`) for which `readable` is valid."""
+    epoch: int = NO_EPOCH
+    """The membership epoch for which `readable` is valid."""
     readable: frozenset[int] = frozenset()
     """The replicas with a good copy."""
     file_arbiters: frozenset[int] = NO_REPLICAS
@@ -96,15 +96,15 @@ class InodeState:
         self.split, self.in_doubt = inspection.split, inspection.in_doubt
         self.stale_links = inspection.stale_links
         # A change in flight, perhaps by another client, may blame a replica as soon as it ends.
-        self.generation = NO_EPOCH if inspection.changing else inspection.generation
+        self.epoch = NO_EPOCH if inspection.changing else inspection.epoch
         self.inspected_at = inspection.moment
         self.versions = [version_of(child, copy.iatt) for child, copy in inspection.good.items()]
         return True
 
-    def cache_all_good(self, generation: int, moment: int, copies: frozenset[int], version: Version) -> None:
+    def cache_all_good(self, epoch: int, moment: int, copies: frozenset[int], version: Version) -> None:
         """Like `learn`, for an inspection that found all of `copies` alike and no counters set."""
         if self.changed_at <= moment:
-            self.generation, self.readable, self.split = generation, copies, False
+            self.epoch, self.readable, self.split = epoch, copies, False
             self.inspected_at, self.versions = moment, (version,)
             self.file_arbiters = self.witnesses = self.incomplete = self.in_doubt = self.stale_links = NO_REPLICAS
 
@@ -113,7 +113,7 @@ class InodeState:
 class Inspection:
     """The replies of all replicas to one concurrent probe of an object."""
 
-    generation: int
+    epoch: int
     moment: int
     copies: Mapping[int, Copy]
     readable: frozenset[int]
@@ -223,7 +223,7 @@ class Replicas:
     """`members.online`, which only `Members.refresh` changes."""
     resyncing: set[int] = field(init=False)
     """`members.resyncing`, likewise."""
-    generation: int = field(init=False, default=0)
+    epoch: int = field(init=False, default=0)
     """The membership epoch, incremented when a child comes or goes. Cached object state is valid for one epoch."""
     moment: int = field(init=False, default=0)
     """A sequence number of the changes that a replica missed or may have missed.
@@ -248,7 +248,7 @@ class Replicas:
 
     They cannot be written until a heal has created a separate file for each name.
     """
-    saved_anew: set[Gfid] = field(init=False, factory=set)
+    uncompared: set[Gfid] = field(init=False, factory=set)
     """Files that were replaced out of band on one replica, or placed on several.
 
     A heal or lookup has given their copies one gfid but has not yet compared them.
@@ -264,8 +264,13 @@ class Replicas:
 
     # --- replicas ----------------------------------------------------------------------------------------------------
 
+    @property
+    def all_online(self) -> bool:
+        """Whether every child is online. Replicas that are missing from the spec do not count."""
+        return len(self.up) == len(self.children)
+
     def children_up(self) -> list[Translator]:
-        if len(self.up) == len(self.children):
+        if self.all_online:
             return [*self.children]
         return [self.children[child] for child in sorted(self.up)]
 
@@ -314,7 +319,7 @@ class Replicas:
     def cached(self, gfid: Gfid) -> InodeState | None:
         """Return the state of an object if a read may rely on it, and None if the object must be inspected first."""
         state = self.inodes.known(gfid)
-        if state is None or state.generation != self.generation or state.inspected_at < self.expired_at:
+        if state is None or state.epoch != self.epoch or state.inspected_at < self.expired_at:
             return None
         return state
 
@@ -329,7 +334,7 @@ class Replicas:
         A stale copy may have been healed since, so this is not sufficient for the next read.
         """
         state = self.inodes.known(gfid)
-        valid = state is not None and state.generation in (self.generation, NO_EPOCH)
+        valid = state is not None and state.epoch in (self.epoch, NO_EPOCH)
         return state.readable if state is not None and valid else frozenset()
 
     def last_stale(self, gfid: Gfid) -> set[int]:
@@ -352,12 +357,12 @@ class Replicas:
     def all_good(self, gfid: Gfid) -> bool:
         """Return whether all online replicas are known to be current and no comparison is pending."""
         state = None if gfid in self.unverified else self.inodes.known(gfid)
-        return state is not None and state.generation == self.generation and self._are_all(state)
+        return state is not None and state.epoch == self.epoch and self._are_all(state)
 
     def last_all_good(self, gfid: Gfid) -> bool:
         """Return whether all online replicas were current at the last inspection (see `last_readable`)."""
         state = self.inodes.known(gfid)
-        return state is not None and state.generation in (self.generation, NO_EPOCH) and self._are_all(state)
+        return state is not None and state.epoch in (self.epoch, NO_EPOCH) and self._are_all(state)
 
     def _are_all(self, state: InodeState) -> bool:
         return (state.readable | state.witnesses if state.witnesses else state.readable) == self.up
@@ -369,11 +374,11 @@ class Replicas:
             state.readable -= frozenset(children)
             state.witnesses -= frozenset(children)
             if not state.readable:
-                state.generation = NO_EPOCH
+                state.epoch = NO_EPOCH
 
     def ask_again(self, gfid: Gfid) -> None:
         """Force an inspection before the next read, as after a change with an unknown outcome."""
-        self._changed(gfid).generation = NO_EPOCH
+        self._changed(gfid).epoch = NO_EPOCH
 
     def expire(self, gfid: Gfid) -> None:
         """Force an inspection before the next read, because a replica may have missed another client's change.
@@ -462,24 +467,24 @@ class OfflineLog:
         self._logged[child] = True
 
 
-# --- unclean replicas -------------------------------------------------------------------------------------------------
-# A replica is unclean if its brick was in use when the host lost power.
+# --- suspect replicas -------------------------------------------------------------------------------------------------
+# A replica is suspect if its brick was in use when the host lost power.
 #
-# Anything not fsynced may be lost there, including changelog counters. A brick reports that it is unclean when its root
+# Anything not fsynced may be lost there, including changelog counters. A brick reports that it is suspect when its root
 # is looked up. There are three cases:
 #
 # - Another replica is trusted. Reads and heals use only trusted replicas. A full heal copies everything from them to
-#   the unclean ones without comparing, and then tells those bricks that they are trusted again.
-# - All online replicas are unclean. The changelog alone decides which copies are good. A full heal first compares the
+#   the suspect ones without comparing, and then tells those bricks that they are trusted again.
+# - All online replicas are suspect. The changelog alone decides which copies are good. A full heal first compares the
 #   copies and records blame for what differs.
-# - Unclean replicas may have acknowledged a change without any trusted one. This afr then reports itself as unclean to
+# - Suspect replicas may have acknowledged a change without any trusted one. This afr then reports itself as suspect to
 #   an afr above (`decisive`). An afr behind a server cannot know when that one will connect, so it trusts its bricks
-#   once they are equal, and stays unclean to the afr above through a key on their roots (`Superblock.unclean`).
+#   once they are equal, and stays suspect to the afr above through a key on their roots (`Superblock.suspect`).
 #
 # The same key is set when the operator abandons a replica that may have acknowledged a change without the remaining
 # ones.
 #
-# An unclean replica is not blamed on disk for everything, since it reports its own state. Such blame would be harmful
+# A suspect replica is not blamed on disk for everything, since it reports its own state. Such blame would be harmful
 # if the trusted replicas went offline and it continued alone: it would blame them for its new changes while they blamed
 # it for everything, which is split-brain.
 
@@ -487,25 +492,25 @@ SUSPECT, UNRECONCILED = 1, 2
 """The values of `SUSPECT_KEY` in a reply. `UNRECONCILED` means that the afr's replicas may still differ."""
 
 
-class UncleanReplicas:
-    """The unclean replicas of an afr, according to their last replies."""
+class SuspectReplicas:
+    """The suspect replicas of an afr, according to their last replies."""
 
     def __init__(self, replicas: Replicas) -> None:
         self._replicas = replicas
-        self.children = replicas.members.unclean
-        (self.key,) = superblock.keys(replicas.name, ["unclean"])
+        self.children = replicas.members.suspects
+        (self.key,) = superblock.keys(replicas.name, ["suspect"])
         """The key that a lookup of the root must request for `shown`."""
         self.rebuilding: set[int] = set()
-        """The unclean replicas to which the current full heal is copying everything."""
+        """The suspect replicas to which the current full heal is copying everything."""
         self.rebuilt: set[int] = set()
-        """The unclean replicas that a full heal has completely repaired since they last came up."""
+        """The suspect replicas that a full heal has completely repaired since they last came up."""
 
     def learn(self, child: int, suspect: bool) -> bool:
-        """Record whether a child reports itself as unclean. Return whether that changed."""
+        """Record whether a child reports itself as suspect. Return whether that changed."""
         if suspect == (child in self.children):
             return False
-        self._replicas.generation += 1
-        self._replicas.members[child].unclean = suspect
+        self._replicas.epoch += 1
+        self._replicas.members[child].suspect = suspect
         self._replicas.members.refresh()
         if not suspect:
             self.rebuilt.discard(child)
@@ -518,19 +523,19 @@ class UncleanReplicas:
 
     @property
     def decisive(self) -> bool:
-        """Whether the unclean and the offline replicas together form a quorum.
+        """Whether the suspect and the offline replicas together form a quorum.
 
         They may then have acknowledged, and lost, a change that no trusted replica saw. No replica can tell, so this
-        afr counts as unclean to an afr above.
+        afr counts as suspect to an afr above.
         """
         replicas = self._replicas
         trusted = replicas.up - self.children
         return bool(self.children) and replicas.quorum.met(set(range(len(replicas.children))) - trusted)
 
     async def report_to_mirror_above(self, children: Collection[int]) -> None:
-        """Set `Superblock.unclean` on the roots of these children. Raises the error of a child that cannot store it."""
+        """Set `Superblock.suspect` on the roots of these children. Raises the error of a child that cannot store it."""
         for child in sorted(children):
-            await self._replicas.root(child).store(unclean=True, sync=True)
+            await self._replicas.root(child).store(suspect=True, sync=True)
 
     def shown(self, xdata: Xdata | None) -> Xdata | None:
         """Adjust the xdata of a root lookup to report the state of this whole afr, not of the replying child."""
@@ -547,7 +552,7 @@ class UncleanReplicas:
     def readable(self, copies: Mapping[int, Copy]) -> frozenset[int]:
         """Return the copies of an object that may be read.
 
-        An unclean copy qualifies only if there is no trusted copy, or if it blames all trusted copies and so has
+        A suspect copy qualifies only if there is no trusted copy, or if it blames all trusted copies and so has
         something they lack.
         """
         good = readable(copies)
@@ -559,7 +564,7 @@ class UncleanReplicas:
         )
 
     def silent(self, directory: Mapping[int, Copy]) -> frozenset[int]:
-        """Return the unclean replicas that have no vote on a directory's entries, given the directory's copies.
+        """Return the suspect replicas that have no vote on a directory's entries, given the directory's copies.
 
         On such a replica, removed entries may have reappeared and new ones may be lost. It keeps its vote if:
 
@@ -576,18 +581,18 @@ class UncleanReplicas:
             if child not in directory or not _blames_all(directory[child], trusted, names)
         )
 
-    def holds(self, child: int, iatt: Iatt, stood: PreImage, ahead_ns: int = 0) -> bool:
-        """Return whether a replica's copy matches the pre-image, or an earlier state if the replica is unclean.
+    def holds(self, child: int, iatt: Iatt, pre_image: PreImage, ahead_ns: int = 0) -> bool:
+        """Return whether a replica's copy matches the pre-image, or an earlier state if the replica is suspect.
 
         See `PreImage.is_still` for `ahead_ns`.
         """
-        return (stood.is_no_newer if child in self.children else stood.is_still)(iatt, ahead_ns)
+        return (pre_image.is_no_newer if child in self.children else pre_image.is_still)(iatt, ahead_ns)
 
     def as_if_blamed(self, copies: Mapping[int, Copy], kind: Kind) -> Mapping[int, Copy]:
-        """Return the copies with in-memory blame of each unclean replica by each trusted one.
+        """Return the copies with in-memory blame of each suspect replica by each trusted one.
 
-        A trusted copy that the unclean one blames gets no such blame, because it may have missed changes that the
-        unclean one holds.
+        A trusted copy that the suspect one blames gets no such blame, because it may have missed changes that the
+        suspect one holds.
         """
         suspects, trusted = copies.keys() & self.children, copies.keys() - self.children
         if kind is Kind.DATA:
@@ -691,7 +696,7 @@ class OutdatedReplicas:
 @define(eq=False)
 class Clocks:
     _replicas: Replicas
-    _suspects: UncleanReplicas
+    _suspects: SuspectReplicas
     _clock: Clock
     _ahead: dict[int, tuple[object, frozenset[int]]] = field(factory=dict)
     """By child: the state in which its clocks were read, and their offsets from ours in ns.
@@ -699,26 +704,26 @@ class Clocks:
     A child that is a cluster has several bricks, any of which may hold the file.
     """
 
-    async def is_still(self, child: int, iatt: Iatt, stood: PreImage) -> bool:
-        """Return whether a copy still matches the pre-image, or an earlier state if the replica is unclean.
+    async def is_still(self, child: int, iatt: Iatt, pre_image: PreImage) -> bool:
+        """Return whether a copy still matches the pre-image, or an earlier state if the replica is suspect.
 
         The journaled mtime may come from another replica's clock.
         """
-        for each in stood.each:
+        for each in pre_image.each:
             if await self._is_still(child, iatt, each):
                 return True
         return False
 
-    async def _is_still(self, child: int, iatt: Iatt, stood: PreImage) -> bool:
-        if self._suspects.holds(child, iatt, stood):
+    async def _is_still(self, child: int, iatt: Iatt, pre_image: PreImage) -> bool:
+        if self._suspects.holds(child, iatt, pre_image):
             return True
-        sized = iatt.size in [size for size, _ in stood.states] or child in self._suspects.children
-        if stood.gfid != iatt.gfid or not sized:
+        sized = iatt.size in [size for size, _ in pre_image.states] or child in self._suspects.children
+        if pre_image.gfid != iatt.gfid or not sized:
             return False
         own = await self.clock_offsets(child)
         for other in sorted(self._replicas.up - {child}):
             differences = {mine - its for mine, its in product(own, await self.clock_offsets(other))}
-            if any(self._suspects.holds(child, iatt, stood, ahead_ns) for ahead_ns in differences):
+            if any(self._suspects.holds(child, iatt, pre_image, ahead_ns) for ahead_ns in differences):
                 return True
         return False
 
@@ -729,7 +734,7 @@ class Clocks:
     async def clock_offsets(self, child: int) -> frozenset[int]:
         """Return how many ns each of the child's brick clocks is ahead of ours. Empty if no brick is reachable."""
         node = self._replicas.children[child]
-        now = self._replicas.generation, [disk.state for disk in copies_below(node)]
+        now = self._replicas.epoch, [disk.state for disk in copies_below(node)]
         when, ahead = self._ahead.get(child, (None, frozenset[int]()))
         if when != now:
             ahead = await clocks_below(node)

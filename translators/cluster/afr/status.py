@@ -142,7 +142,7 @@ class AfrStatus(Diagnosable):
         afr, members = self.afr, self._members
         marked = members.where(lambda each: each.marked_strict and each.superblock is not None)
         filled = marked - members.quarantined - members.resyncing
-        if afr.strict_writes and 0 < len(filled) <= len(members) // 2 and len(members.online) < len(members):
+        if afr.strict_writes and 0 < len(filled) <= len(members) // 2 and not afr.replicas.all_online:
             fact = f"strict-writes needs a majority of filled replicas, and has only {self._names(filled)}"
             replace = check_again("only if the others are lost for good, give them empty directories; then")
             is_any_offline = any(each.superblock is None for each in members)

@@ -380,7 +380,7 @@ class Superblock:
     resync: ResyncMarker | None = None
     last_used_ns: int = 0
     """When the replica was last in use, by its own clock."""
-    unclean: bool = False
+    suspect: bool = False
     """Whether a mirror above has yet to heal what this one may have lost in an unclean shutdown."""
     history: History = field(factory=History)
     scrub_cursor: bytes = b""
@@ -439,7 +439,7 @@ FIELDS = (
     Field("tombstones", f".farewells{ID_SUFFIX}", _decode_tombstones, _encode_tombstones, probed=True),
     Field("resync", f".filling{ID_SUFFIX}", ResyncMarker.decode, ResyncMarker.encode, probed=True),
     Field("last_used_ns", f".used{ID_SUFFIX}", _decode_number, NUMBER.pack),
-    Field("unclean", f".suspect{ID_SUFFIX}", bool, lambda _: b"1"),
+    Field("suspect", f".suspect{ID_SUFFIX}", bool, lambda _: b"1"),
     Field("history", f".history{ID_SUFFIX}", History.decode, History.encode),
     Field("scrub_cursor", f".compared{ID_SUFFIX}", bytes, bytes),
     Field("conflict_copies", f".versions{ID_SUFFIX}", _decode_conflict_copies, _encode_conflict_copies),

@@ -4,7 +4,7 @@
   is offline or lost (see `Remembered`).
 - A server in between: the afr asks about unreachable files through virtual xattrs.
 - Missed changes: requests for the afr's journal are routed to the member that stores it.
-- Unclean members: the unify reports that a power failure may have cost a member unsynced data.
+- Suspect members: the unify reports that a power failure may have cost a member unsynced data.
 """
 
 from __future__ import annotations
@@ -193,15 +193,15 @@ def with_pre_images(reply: R, *held: Removed | Renamed) -> R:
     return reply
 
 
-# --- unclean members --------------------------------------------------------------------------------------------------
-# No other member of the unify has a copy of the data that an unclean member may have lost, but another replica of an
-# afr above may. So the unify reports itself as unclean (`SUSPECT_KEY`). The afr reads from its other children, heals
-# the unify from them, and then clears the flag on all members that are up. Without this, an unclean mirror below a
+# --- suspect members --------------------------------------------------------------------------------------------------
+# No other member of the unify has a copy of the data that a suspect member may have lost, but another replica of an
+# afr above may. So the unify reports itself as suspect (`SUSPECT_KEY`). The afr reads from its other children, heals
+# the unify from them, and then clears the flag on all members that are up. Without this, a suspect mirror below a
 # unify would wait forever for its heal.
 
 
-async def with_unclean_flag(members: Members, call: Call, entry: LookedUp) -> LookedUp:
-    """Return the reply to a lookup of the root, with `SUSPECT_KEY` in its xdata if any member is unclean.
+async def with_suspect_flag(members: Members, call: Call, entry: LookedUp) -> LookedUp:
+    """Return the reply to a lookup of the root, with `SUSPECT_KEY` in its xdata if any member is suspect.
 
     Only an afr reads the key, so lookups by applications skip the extra round trip.
     """
@@ -213,8 +213,8 @@ async def with_unclean_flag(members: Members, call: Call, entry: LookedUp) -> Lo
     return LookedUp(entry.iatt, entry.postparent, {**(entry.xdata or {}), SUSPECT_KEY: 1})
 
 
-async def clear_unclean(members: Members, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
-    """Clear the unclean flag on all members that are up, after an afr above has healed them.
+async def clear_suspect_flag(members: Members, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
+    """Clear the suspect flag on all members that are up, after an afr above has healed them.
 
     A member that is down reports the flag again when it comes up. Applications get EPERM.
     """

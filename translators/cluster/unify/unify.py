@@ -406,7 +406,7 @@ class Unify(FileOps):
             with suppress(OSError):  # a problem on a child must not hide the directory
                 await dir_heal.compare(self.members, loc, found.entry.iatt)
         entry = LookedUp(found.entry.iatt, found.entry.postparent, self.members.without_own(found.entry.xdata))
-        return await under_afr.with_unclean_flag(self.members, call, entry)
+        return await under_afr.with_suspect_flag(self.members, call, entry)
 
     async def _lookup_replacement(self, call: Call, loc: Loc, found: Found) -> Found:
         """Try to adopt a file that replaced `found` out of band, then look up `loc` again."""
@@ -471,7 +471,7 @@ class Unify(FileOps):
 
     def setxattr(self, call: Call, loc: Loc, values: Mapping[str, bytes], flags: int = 0) -> Awaitable[Acknowledged]:
         if SUSPECT_KEY in values:
-            return under_afr.clear_unclean(self.members, call, values)
+            return under_afr.clear_suspect_flag(self.members, call, values)
         return super().setxattr(call, loc, values, flags)
 
     # --- fops: attributes --------------------------------------------------------------------------------------------

@@ -412,7 +412,7 @@ def _pre_images(node: MemoryNode, call: Call, gone: Inode | None, moved: Inode |
         return None
     refuse_others(call.asked(PRE_IMAGE_KEY), *(None if inode is None else inode.gfid for inode in (gone, moved)))
     iatts = [None if inode is None else inode.iatt for inode in (gone, moved)]
-    return node.store.missed.stood(*iatts)
+    return node.store.missed.pre_image_xdata(*iatts)
 
 
 # --- renaming ---------------------------------------------------------------------------------------------------------

@@ -168,7 +168,7 @@ async def removals_and_renames_report_their_objects(bench: FopBench) -> None:
     """Only gfids are compared, since a brick reports the size that it stores."""
 
     async def reported(reply: Awaitable[Any]) -> dict[bytes, Gfid]:
-        return {entry.name: entry.stood.gfid for entry in unpack(((await reply).xdata or {}).get(PRE_IMAGE_KEY))}
+        return {entry.name: entry.pre_image.gfid for entry in unpack(((await reply).xdata or {}).get(PRE_IMAGE_KEY))}
 
     top, asking, what = bench.top, partial(internal, PRE_IMAGE_KEY), f"{PRE_IMAGE_KEY} in the reply to"
     old, new, directory = await bench.file(b"old", b"1"), await bench.file(b"new", b"2"), await bench.directory()

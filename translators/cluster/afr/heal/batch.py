@@ -267,15 +267,15 @@ Ask = Callable[[SmallFile, Answers[Any]], object]
 def can_batch_heal(afr: ReplicaSet, run: Run) -> bool:
     """Return whether small files may be healed in batches.
 
-    They may not if a replica at any level is offline, unclean or shared with other clients, or during a scrub or the
+    They may not if a replica at any level is offline, suspect or shared with other clients, or during a scrub or the
     resolution of split-brains.
     """
     return not (run.thorough or run.resolving) and all(map(_is_healthy, (afr, *afr.afrs_below)))
 
 
 def _is_healthy(afr: ReplicaSet) -> bool:
-    doubtful = afr.unclean.children or afr.unclean.rebuilding or afr.choice.shared
-    return not doubtful and len(afr.replicas.up) == len(afr.children)
+    doubtful = afr.suspects.children or afr.suspects.rebuilding or afr.choice.shared
+    return not doubtful and afr.replicas.all_online
 
 
 async def heal_batch(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tuple[list[HealedFile], list[Gfid]]:
@@ -312,11 +312,11 @@ class Batch:
     """The files that are locked."""
     call: Call = field(init=False)
     _began: int = field(init=False)
-    """The membership epoch (`Replicas.generation`) at the start."""
+    """The membership epoch at the start."""
 
     def __attrs_post_init__(self) -> None:
         self.call = attrs.evolve(self.afr.replicas.own_call(), attributes=False)
-        self._began = self.afr.replicas.generation
+        self._began = self.afr.replicas.epoch
 
     # --- copying -----------------------------------------------------------------------------------------------------
 
@@ -506,7 +506,7 @@ class Batch:
     async def clear_pending(self) -> list[HealedFile]:
         """Run steps 8 and 9, and return the healed files."""
         files = await self._synced(self.files, lambda file: file.need.sinks)
-        if self.afr.replicas.generation != self._began:
+        if self.afr.replicas.epoch != self._began:
             return []  # membership changed: a child may have lost power, and with it the writes before the sync
         files = await self._each(files, partial(self._clear_counters, on_new=False))
         for file in files:
@@ -751,13 +751,13 @@ class DirectCopy:
     _sessions: list[CopySession] = field(init=False)
     _call: Call = field(init=False)
     _began: int = field(init=False)
-    """The membership epoch (`Replicas.generation`) at the start."""
+    """The membership epoch at the start."""
 
     def __attrs_post_init__(self) -> None:
         self._call = attrs.evolve(self.afr.replicas.own_call(), attributes=False)
         bricks = find_all(self.afr.children, DirectCopying).values()
         self._sessions = [*filter(None, (brick.copy_session(self._call, self.afr.healing_domain) for brick in bricks))]
-        self._began = self.afr.replicas.generation
+        self._began = self.afr.replicas.epoch
 
     def _is_usable(self) -> bool:
         """Return whether every child has a valid session. The answer holds until the next await.
@@ -765,7 +765,7 @@ class DirectCopy:
         It is False once membership has changed: a child may have lost power, and with it what was written.
         """
         afr = self.afr
-        is_usual = afr.replicas.generation == self._began and not afr.fencing.fenced and not afr.replicas.keys.arbiters
+        is_usual = afr.replicas.epoch == self._began and not afr.fencing.fenced and not afr.replicas.keys.arbiters
         return is_usual and sum(session.is_valid for session in self._sessions) == len(afr.children)
 
     # --- copying -----------------------------------------------------------------------------------------------------

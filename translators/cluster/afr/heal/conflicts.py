@@ -211,7 +211,7 @@ class ConflictScan:
         afr, keys = self.afr, self.afr.replicas.keys
         copies = copies_of(keys, await look(afr, afr.replicas.own_call(), Loc(gfid))).values()
         is_marked = any(counters[Kind.METADATA] for copy in copies for counters in copy.record.marks(keys).values())
-        return not is_marked and not afr.unclean.children and all(copy.iatt.is_dir for copy in copies)
+        return not is_marked and not afr.suspects.children and all(copy.iatt.is_dir for copy in copies)
 
     def _note(self, gfid: Gfid, path: bytes, conflict: Conflict) -> None:
         self.paths.setdefault(gfid, path)

@@ -525,7 +525,7 @@ class HealContext:
         That replica may have changes that no other has, even if its sibling blames it.
         """
         for node in self.afr.afrs_below:
-            if not node.replicas.quorum.overlaps and len(node.replicas.up) < len(node.children):
+            if not node.replicas.quorum.overlaps and not node.replicas.all_online:
                 raise HealDeferred(f"all replicas of {node.name} must be online first")
 
     def require_all(self) -> None:
@@ -544,9 +544,9 @@ class HealContext:
     def marked(self, kind: Kind) -> bool:
         """Return whether any copy is dirty, partial or blames a member, for this kind of change.
 
-        Always true while an unclean replica is being rebuilt, since it is not known what that replica has lost.
+        Always true while a suspect replica is being rebuilt, since it is not known what that replica has lost.
         """
-        if self.afr.unclean.rebuilding or any(copy.record.lacks((kind,)) for copy in self.found.values()):
+        if self.afr.suspects.rebuilding or any(copy.record.lacks((kind,)) for copy in self.found.values()):
             return True
         return any(
             any(about(counters, kind))
@@ -555,8 +555,8 @@ class HealContext:
         )
 
     def directed(self, kind: Kind) -> Direction:
-        """Return the sources and sinks for this kind of change. Unclean replicas count as blamed."""
-        judged = direction(self.afr.unclean.as_if_blamed(self.found, kind), kind, self.afr.replicas.quorum.majority)
+        """Return the sources and sinks for this kind of change. Suspect replicas count as blamed."""
+        judged = direction(self.afr.suspects.as_if_blamed(self.found, kind), kind, self.afr.replicas.quorum.majority)
         if kind is Kind.DATA and self.file_arbiters:
             return Direction(judged.sources, judged.sinks - self.file_arbiters, judged.split)
         return judged
@@ -607,11 +607,11 @@ class HealContext:
         """Make the good copies blame the sinks, before the sinks are changed.
 
         If the healer is killed midway, the sinks are then known to be stale. A sink is skipped if it is already blamed,
-        or if it is an unclean replica being rebuilt, which counts as blamed. For `held`, see `Keys.blame`.
+        or if it is a suspect replica being rebuilt, which counts as blamed. For `held`, see `Keys.blame`.
         """
         for sink in sinks:
             self.afr.replicas.missed(self.gfid, [sink])
-            if sink in self.afr.unclean.rebuilding or any(
+            if sink in self.afr.suspects.rebuilding or any(
                 self.copies[witness].record.pending[sink][kind] for witness in witnesses
             ):
                 continue
@@ -648,7 +648,7 @@ class HealContext:
         """
         good = frozenset(good) | (self.found.keys() - self.copies.keys())  # clear the counters on arbiters too
         records = {witness: self.found[witness].record for witness in sorted(good)}
-        filled = self.afr.unclean.rebuilding
+        filled = self.afr.suspects.rebuilding
         behind = (self.found.keys() - good - filled) | self._stale_nonmembers(kind, records.values())
         journal = await self._held_by(behind - self.found.keys(), kind) if behind else {}
         keys, missed = self.keys, self.keys.journal_entries(journal, behind)

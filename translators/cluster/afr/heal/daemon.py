@@ -181,7 +181,7 @@ class HealDaemon(HealService):
         return self.afr.may_heal
 
     async def _heal_in_background(self, listed: float) -> HealReport:
-        return await self.heal(None, bool(self.afr.unclean.children), listed=listed, may_exit_soon=self._may_exit_soon)
+        return await self.heal(None, bool(self.afr.suspects.children), listed=listed, may_exit_soon=self._may_exit_soon)
 
     async def heal_on_request(
         self, gfid: Gfid | None, full: bool, policy: Policy | None, name: bytes, told: OnHealed, pace: Throttle | None
@@ -317,7 +317,7 @@ class HealDaemon(HealService):
         if report.healed or full:
             marked = await self.marked() if report.split_brain else None
             undecided = [item.gfid for item in report.split_brain if item.gfid not in (marked or ())]
-            await heal_ended(self.afr, full and len(self.afr.replicas.up) == len(self.afr.children), undecided)
+            await heal_ended(self.afr, full and self.afr.replicas.all_online, undecided)
             await prune_conflict_copies(self.afr)
         self.afr.replicas.parted.clear()
         return report
@@ -325,10 +325,10 @@ class HealDaemon(HealService):
     async def _yield_to_waiters(self) -> None:
         """Let waiting heals run first.
 
-        Not while an unclean replica is being rebuilt: another scrub must not start then, because its end would declare
+        Not while a suspect replica is being rebuilt: another scrub must not start then, because its end would declare
         that replica complete.
         """
-        if self._turn.statistics().tasks_waiting and not self.afr.unclean.rebuilding:
+        if self._turn.statistics().tasks_waiting and not self.afr.suspects.rebuilding:
             async with self._turn_released():
                 pass
 
@@ -338,15 +338,15 @@ class HealDaemon(HealService):
         A background scrub may pause for a minute after a large file. Changes that a replica is known to have missed
         must not wait for that.
         """
-        if not yields_turn or self.afr.unclean.rebuilding:
+        if not yields_turn or self.afr.suspects.rebuilding:
             await run.pace.rest(self.afr)
             return
         async with self._turn_released():
             await run.pace.rest(self.afr)
 
     async def _heal_fully(self, run: HealSweep) -> HealReport:
-        """Scrub and heal everything. If nothing remains to heal, unclean replicas are trusted again."""
-        suspects = self.afr.unclean
+        """Scrub and heal everything. If nothing remains to heal, suspect replicas are trusted again."""
+        suspects = self.afr.suspects
         try:
             await before_full_heal(self.afr)
             if not suspects.rebuilding and not run.resolving:
@@ -391,7 +391,7 @@ class HealDaemon(HealService):
         if gfid is None:
             await self._forget_moved_out_files(run)
             await self._break_rename_cycles(run)
-        if run.moved and gfid is None and run.clean and len(self.afr.replicas.up) == len(self.afr.children):
+        if run.moved and gfid is None and run.clean and self.afr.replicas.all_online:
             await self._clear_move_counters(run)
         if gfid is None:
             self._too_many_edits = run.edits.files if run.edits.are_too_many(0) else ()
@@ -408,7 +408,7 @@ class HealDaemon(HealService):
         That healer fills a directory with empty files, sets their counters, and may leave them until its next crawl,
         minutes later. This heal then finds the directory already healed.
         """
-        if self.afr.has_only_our_bricks or len(self.afr.replicas.up) < len(self.afr.children):
+        if self.afr.has_only_our_bricks or not self.afr.replicas.all_online:
             return None
         return await self.marked([MISSED])
 
@@ -511,7 +511,7 @@ class HealDaemon(HealService):
 
     async def _pass_once(self, run: HealSweep, order: Iterable[Gfid], comparison: ScrubCursor | None) -> None:
         run.unhealed, run.progressed, run.with_two_places, run.met_other_healer = set(), False, set(), False
-        generation = self.afr.replicas.generation
+        epoch = self.afr.replicas.epoch
         queue = HealQueue(self.afr, run, dict.fromkeys(order))
         if run.heal_progress is not None:
             run.heal_progress.begin_pass(queue)
@@ -531,7 +531,7 @@ class HealDaemon(HealService):
                     await self._heal_one(each, run, queue)
                 elif queue.small:
                     await self._heal_batch(run, queue)
-        if self.afr.replicas.generation != generation:  # membership changed, which is all that some objects wait for
+        if self.afr.replicas.epoch != epoch:  # membership changed, which is all that some objects wait for
             run.progressed = True
 
     async def _confirm_in_sync(self, first: Gfid, run: HealSweep, queue: HealQueue) -> bool:
@@ -688,7 +688,7 @@ class HealDaemon(HealService):
                     await healing.inspect()
                     await examine_contents(healing, quick=True)
                     await detect_restored_counters(healing, quick=True)
-                    self.afr.replicas.saved_anew.discard(gfid)
+                    self.afr.replicas.uncompared.discard(gfid)
                     await healing.inspect()
         except (OSError, HealDeferred, SplitBrain):
             return False
@@ -704,7 +704,7 @@ class HealDaemon(HealService):
         await self._retry_with_online(partial(self._compare, gfid))
 
     async def _compare(self, gfid: Gfid) -> None:
-        if len(self.afr.replicas.up) < len(self.afr.children):
+        if not self.afr.replicas.all_online:
             return
         healing = HealContext(self.afr, gfid, self.afr.replicas.own_call())
         await healing.inspect()
@@ -901,13 +901,13 @@ class HealDaemon(HealService):
         run = HealSweep(kinds=kinds, is_awaited=True, policy=self._configured_policy())
         left_to_background = HealQueue(afr, run, {})
         for _ in range(PLACING_ROUNDS):
-            epoch = afr.replicas.generation
+            epoch = afr.replicas.epoch
             await self._heal_one(gfid, run, left_to_background)
             if gfid in run.waiting:
                 run.kinds = {*kinds, Kind.ENTRY}
                 for directory in await self._ancestors_top_down(run, {gfid} | unplaced_objects(run)):
                     await self._heal_one(directory, run, left_to_background)
-            elif epoch == afr.replicas.generation:
+            elif epoch == afr.replicas.epoch:
                 break
         if run.progressed:
             afr.changed()

@@ -237,7 +237,7 @@ async def _confirm_equal(healing: HealContext, source: int, others: Collection[i
 
 async def _torn_sources(healing: HealContext, sources: frozenset[int]) -> frozenset[int]:
     """Return the `sources` that a crash has left unreadable. Raise EBADMSG if all are, before any sink is touched."""
-    crashed = sources if healing.in_doubt(Kind.DATA, sources) else sources & healing.afr.unclean.children
+    crashed = sources if healing.in_doubt(Kind.DATA, sources) else sources & healing.afr.suspects.children
     torn = frozenset([child for child in sorted(crashed) if await is_torn(healing, child)])
     if torn == sources:
         error = OSError(errno.EBADMSG, f"cannot read the file on {healing.names(sorted(torn))}: a write was torn")
@@ -344,7 +344,7 @@ async def _check_edited_sinks(healing: HealContext, source: int, sinks: Collecti
 def _may_be_partial(healing: HealContext, child: int) -> bool:
     """Return whether an interrupted heal or write can explain why a copy is shorter than another, yet newer."""
     record = healing.copies[child].record
-    return any(record.incomplete) or any(record.dirty) or child in healing.afr.unclean.children
+    return any(record.incomplete) or any(record.dirty) or child in healing.afr.suspects.children
 
 
 async def _changed_since_doubt(healing: HealContext, source: int, others: Collection[int]) -> list[int]:

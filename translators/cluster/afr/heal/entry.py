@@ -343,7 +343,7 @@ class Adoption:
                 pre_images = await self._preimages(name, child, shared)
                 await blame_contents(self.healing.afr, self.healing.call, shared, child, holders)
             if alike and holders and own_kind == FILE:
-                self.healing.afr.replicas.saved_anew.add(shared)
+                self.healing.afr.replicas.uncompared.add(shared)
                 self.healing.afr.replicas.ask_again(shared)
             namesakes = () if pre_images else holding.values()  # a missed change explains a difference
             iatt = await self._request_gfid(child, name, shared if alike else self._new_gfid(), namesakes)

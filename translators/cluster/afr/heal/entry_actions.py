@@ -136,11 +136,11 @@ class EntryActions:
     async def _create(self, sink: int, name: bytes, iatt: Iatt, holders: Sequence[int], out_of_band: bool) -> None:
         """Create an object on a sink.
 
-        The holders blame the new copy first, so that its contents and attributes are healed next. An unclean replica
+        The holders blame the new copy first, so that its contents and attributes are healed next. A suspect replica
         that is being rebuilt receives those without blame.
         """
         healing, node = self.healing, self.healing.child(sink)
-        for witness in holders if sink not in healing.afr.unclean.rebuilding else ():
+        for witness in holders if sink not in healing.afr.suspects.rebuilding else ():
             held = await self._pre_images_for(witness, sink, iatt, out_of_band)
             await healing.store(healing.keys.blame([sink], contents_of(iatt), held), [witness], iatt.gfid)
         healing.afr.replicas.ask_again(iatt.gfid)

@@ -41,7 +41,7 @@ async def heal_object(healing: HealContext, found: Callable[[Gfid], None]) -> Re
         await note_damage(healing)
         raise
     if healing.compares:
-        healing.afr.replicas.saved_anew.discard(healing.gfid)
+        healing.afr.replicas.uncompared.discard(healing.gfid)
         await mark_verified(healing)
     if healing.damaged and healing.found:
         await note_damage(healing)
@@ -67,7 +67,7 @@ async def _heal(healing: HealContext, found: Callable[[Gfid], None]) -> Result:
     await heal_nested_split_brain(healing)
     if was_changed_by_others(healing) or may_hide_an_edit(healing) or _is_due_for_verification(healing):
         healing.request_comparison(healing.gfid)
-    marked = healing.afr.unclean.rebuilding or any(copy.record.marked for copy in healing.copies.values())
+    marked = healing.afr.suspects.rebuilding or any(copy.record.marked for copy in healing.copies.values())
     if not marked and not healing.compares and not healing.run.resolving:
         return Result.NOTHING
     healing.require_all()

@@ -189,7 +189,7 @@ async def _has_name_in_conflict(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int
     call = afr.replicas.own_call()
     with suppress(OSError):
         for name, parts in islice((await first_journal_page(afr, call, gfid)).items(), NAMES_MAX):
-            if name and len(parts) > 1 and all(stood == LACKED for stood in parts.values()):
+            if name and len(parts) > 1 and all(pre_image == LACKED for pre_image in parts.values()):
                 found = copies_of(afr.replicas.keys, await look(afr, call, Loc(parent=gfid, name=name)))
                 if conflict([copy.iatt for copy in found.values()]):
                     return True

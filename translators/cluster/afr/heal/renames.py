@@ -110,7 +110,7 @@ async def was_renamed_out_of_band(healing: HealContext, child: int, gfid: Gfid) 
     False in case of doubt.
     """
     afr, node, call = healing.afr, healing.child(child), healing.call
-    if healing.away or afr.unclean.children or afr.afrs_below:
+    if healing.away or afr.suspects.children or afr.afrs_below:
         return False
     if not _is_local(node) and not await was_used_alone(healing, child):
         return False
@@ -230,7 +230,7 @@ def _ranked(afr: ReplicaSet, run: Run, objects: dict[Gfid, dict[int, Iatt]]) -> 
     def merit(child: int) -> tuple[bool, bool, int]:
         shown = [gfid for gfid in objects if not run.misplaced.get((child, gfid), Loc()).name.startswith(PARKED_PREFIX)]
         latest = max((objects[gfid][child].ctime_ns for gfid in shown if child in objects[gfid]), default=-1)
-        is_complete = child not in afr.replicas.resyncing and child not in afr.unclean.children
+        is_complete = child not in afr.replicas.resyncing and child not in afr.suspects.children
         return run.policy.source == afr.children[child].name, is_complete, latest
 
     return sorted(range(len(afr.children)), key=merit, reverse=True)
@@ -428,13 +428,13 @@ async def _protect_entries(healing: HealContext, child: int, directory: Gfid, ot
     moved = f"{healing.name(other)} moved it to {path.decode(errors='replace')}"
     remark = f"{moved}, so the changes made on {healing.name(child)} were applied there"
     healing.remark(await _path_on(healing, child, directory), remark)  # new entries are merged into the archive
-    pre_images = [each.stood for each in entries if each.name and each.stood.gfid != NULL_GFID]
+    pre_images = [each.pre_image for each in entries if each.name and each.pre_image.gfid != NULL_GFID]
     gone = [each for each in pre_images if not await healing.has(child, each.gfid)]
     for each in gone:
         await forget_tree(healing, each.gfid, [other])
     files = {each.gfid for each in gone if not each.is_directory}
     if files:
-        entries = [attrs.evolve(each, stood=NOTHING) if each.stood.gfid in files else each for each in entries]
+        entries = [attrs.evolve(each, pre_image=NOTHING) if each.pre_image.gfid in files else each for each in entries]
         await forget(afr, call, directory, [other], [child])
         for start in range(0, len(entries), LONG):
             update = healing.keys.blame([other], ()) | Update(entries=entries[start : start + LONG])

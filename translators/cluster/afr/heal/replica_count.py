@@ -90,7 +90,7 @@ async def only_arbiters_have(healing: HealContext, gfid: Gfid) -> bool:
     directory.
     """
     replicas = healing.afr.replicas
-    if healing.away or replicas.left_out or replicas.resyncing or healing.afr.unclean.children:
+    if healing.away or replicas.left_out or replicas.resyncing or healing.afr.suspects.children:
         return False
     asking = healing.call.with_xdata(dict(replicas.keys.asked))
     having = copies_of(replicas.keys, await healing.on_each(healing.members, Translator.lookup, asking, Loc(gfid)))
@@ -212,7 +212,7 @@ async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[
     healing = HealContext(afr, gfid, afr.replicas.own_call())
     healing.turn_to(Kind.DATA)
     await healing.refresh()
-    if afr.unclean.children or not await contents_seem_alike(healing):
+    if afr.suspects.children or not await contents_seem_alike(healing):
         raise HealDeferred("its copies differ, or a replica was shut down uncleanly; run volgraph scrub first")
     async with healing.locked(Kind.DATA, waits=True):
         away = [*healing.away, *sorted(afr.replicas.left_out)]

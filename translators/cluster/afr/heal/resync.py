@@ -1,13 +1,13 @@
 """The full heal after a power loss, and the heal of a split-brain in an inner afr.
 
-A power loss leaves children unclean (see `UncleanReplicas`):
+A power loss leaves children suspect (see `SuspectReplicas`):
 
-1. If some children are unclean, they are rebuilt: everything is copied to them.
-2. If all are unclean, each has kept only part of what was not fsynced, and may have lost counters. Copies may then
+1. If some children are suspect, they are rebuilt: everything is copied to them.
+2. If all are suspect, each has kept only part of what was not fsynced, and may have lost counters. Copies may then
    differ without any counter, so the last change is in doubt. Such objects are first flagged as dirty, and then healed
    like any in-doubt change.
 
-Once nothing remains to heal, the unclean children are marked as trusted again.
+Once nothing remains to heal, the suspect children are marked as trusted again.
 """
 
 from __future__ import annotations
@@ -50,21 +50,21 @@ from .context import HealContext
 log = get_logger("afr")
 
 TRUSTED = b"0"
-"""The value of `SUSPECT_KEY` that clears the unclean state when it is set on a brick's root."""
+"""The value of `SUSPECT_KEY` that clears the suspect state when it is set on a brick's root."""
 
 
 async def before_full_heal(afr: ReplicaSet) -> None:
-    """Prepare the full heal of unclean children, if all children are online.
+    """Prepare the full heal of suspect children, if all children are online.
 
-    If some are unclean, they will be rebuilt. If all are, the objects that differ are flagged as dirty. Raises the
+    If some are suspect, they will be rebuilt. If all are, the objects that differ are flagged as dirty. Raises the
     error of a child that cannot be queried.
     """
-    suspects, replicas = afr.unclean, afr.replicas
+    suspects, replicas = afr.suspects, afr.replicas
     children = [replicas.children[child] for child in sorted(suspects.children & replicas.up)]
     for outcome in await fan_out(children, Translator.lookup, replicas.own_call(), ROOT_LOC):
         if outcome.value is not None:  # another client may have healed the child meanwhile
             suspects.learn(replicas.index[outcome.child], bool((outcome.value.xdata or {}).get(SUSPECT_KEY)))
-    if len(replicas.up) < len(replicas.children):
+    if not replicas.all_online:
         return
     if len(suspects.children) == len(replicas.children):
         await flag_differing_objects(afr)
@@ -73,12 +73,12 @@ async def before_full_heal(afr: ReplicaSet) -> None:
 
 
 async def after_full_heal(afr: ReplicaSet) -> None:
-    """Tell the unclean children that they are trusted again, if all children are online.
+    """Tell the suspect children that they are trusted again, if all children are online.
 
     Call this once nothing remains to heal.
     """
-    suspects, replicas = afr.unclean, afr.replicas
-    if len(replicas.up) < len(replicas.children):
+    suspects, replicas = afr.suspects, afr.replicas
+    if not replicas.all_online:
         return
     all_suspect = len(suspects.children) == len(replicas.children)
     suspects.rebuilt |= suspects.children if all_suspect else suspects.children & suspects.rebuilding
@@ -86,12 +86,12 @@ async def after_full_heal(afr: ReplicaSet) -> None:
 
 
 async def trust_rebuilt(afr: ReplicaSet) -> None:
-    """Clear the unclean state of the children that a heal has rebuilt.
+    """Clear the suspect state of the children that a heal has rebuilt.
 
-    If the unclean children form a quorum by themselves, only an afr above can know what they have lost, so this is left
+    If the suspect children form a quorum by themselves, only an afr above can know what they have lost, so this is left
     to that afr.
     """
-    suspects, replicas = afr.unclean, afr.replicas
+    suspects, replicas = afr.suspects, afr.replicas
     if suspects.decisive and afr.below_another:
         return
     if suspects.decisive and suspects.rebuilt and afr.is_inner:
@@ -106,14 +106,14 @@ async def trust_rebuilt(afr: ReplicaSet) -> None:
 async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
     """Handle the notice from an afr above that it has healed this one and trusts it again.
 
-    That afr has seen only the clean replicas, so the unclean ones are rebuilt from those before any brick is told.
+    That afr has seen only the clean replicas, so the suspect ones are rebuilt from those before any brick is told.
     Raises EPERM unless this is an internal call, EINVAL for any other value, and EIO if something could not be healed.
     """
     if not call.internal:
         raise fail(errno.EPERM, SUSPECT_KEY)
     if dict(values) != {SUSPECT_KEY: TRUSTED}:
         raise fail(errno.EINVAL, SUSPECT_KEY)
-    suspects = afr.unclean
+    suspects = afr.suspects
     if not suspects.children <= suspects.rebuilt:
         await afr.heal(full=True)
     if not suspects.children <= suspects.rebuilt:
@@ -128,10 +128,10 @@ async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, b
 
 async def _trust(afr: ReplicaSet, child: int) -> None:
     await afr.children[child].setxattr(afr.replicas.own_call(), ROOT_LOC, {SUSPECT_KEY: TRUSTED})
-    afr.unclean.learn(child, False)
+    afr.suspects.learn(child, False)
 
 
-# --- all replicas are unclean -----------------------------------------------------------------------------------------
+# --- all replicas are suspect -----------------------------------------------------------------------------------------
 
 
 async def flag_differing_objects(afr: ReplicaSet) -> None:
@@ -312,7 +312,7 @@ async def _find_nested_split_brains(healing: HealContext) -> tuple[NestedSplitBr
             Changelog.read(afr.replicas.keys, each.value.xdata) for each in outcomes.values() if each.value is not None
         ]
         for kind in kinds if copies else ():
-            if direction(node.unclean.as_if_blamed(copies, kind), kind, node.replicas.quorum.majority).split:
+            if direction(node.suspects.as_if_blamed(copies, kind), kind, node.replicas.quorum.majority).split:
                 torn.nodes[kind].setdefault(child, []).append(node)
     torn.records = [record for child in torn.children for record in records[child]]
     good = _right(healing, torn, kinds)
@@ -327,17 +327,17 @@ def _right(healing: HealContext, torn: NestedSplitBrain, kinds: Sequence[Kind]) 
     afr = healing.afr
     good = frozenset(healing.copies) - torn.children
     for kind in kinds:
-        good &= direction(afr.unclean.as_if_blamed(healing.copies, kind), kind, afr.replicas.quorum.majority).sources
+        good &= direction(afr.suspects.as_if_blamed(healing.copies, kind), kind, afr.replicas.quorum.majority).sources
     return frozenset(child for child in good if not any(record.blames(child, kinds) for record in torn.records))
 
 
 async def _take_one_copy(node: ReplicaSet, gfid: Gfid, kind: Kind) -> None:
-    """Resolve an inner afr's split-brain in favor of its first replica, preferring one that is not unclean."""
+    """Resolve an inner afr's split-brain in favor of its first replica, preferring one that is not suspect."""
     healing = HealContext(node, gfid, node.replicas.own_call())
     async with healing.locked(kind):
         copies = healing.copies
-        if direction(node.unclean.as_if_blamed(copies, kind), kind, node.replicas.quorum.majority).split:
-            taken = min(node.unclean.prefer_trusted(copies))
+        if direction(node.suspects.as_if_blamed(copies, kind), kind, node.replicas.quorum.majority).split:
+            taken = min(node.suspects.prefer_trusted(copies))
             if kind is Kind.METADATA:
                 await keep_keys_from_above(healing, taken)
             await healing.blame(kind, [taken], copies.keys() - {taken})

@@ -38,7 +38,7 @@ LISTING_FACTOR = 16
 def can_overlap_comparisons(afr: ReplicaSet, run: Run) -> bool:
     """Return whether a scrub has round trips to save, is not throttled, and can expect the replicas to agree."""
     is_throttled = run.pace.rate < math.inf or isinstance(run.pace, ScrubThrottle)
-    is_degraded = len(afr.replicas.up) < len(afr.children) or afr.unclean.children or afr.unclean.rebuilding
+    is_degraded = not afr.replicas.all_online or afr.suspects.children or afr.suspects.rebuilding
     return bool(afr.servers) and not (is_throttled or is_degraded or run.misplaced)
 
 
@@ -81,7 +81,7 @@ async def _has_no_counters(healing: HealContext) -> bool:
     await heal_nested_split_brain(healing)  # turns one into counters at this level
     healing.require_all()
     is_flagged = any(copy.record.marked or any(copy.record.unverified) for copy in healing.found.values())
-    is_new = healing.gfid in healing.afr.replicas.saved_anew
+    is_new = healing.gfid in healing.afr.replicas.uncompared
     return not (healing.away or is_flagged or is_new or has_move_counters(healing))
 
 

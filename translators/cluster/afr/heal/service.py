@@ -187,7 +187,7 @@ class HealService(ABC):
                 report = await self._heal_in_background(listed)
                 if not report.pending and not report.failed:
                     self.pause = PAUSE_SECONDS
-                elif self.trouble or len(self.afr.replicas.up) == len(self.afr.children):
+                elif self.trouble or self.afr.replicas.all_online:
                     self.wake_later()  # otherwise a returning child wakes the healer
         except OSError:
             self.wake_later()

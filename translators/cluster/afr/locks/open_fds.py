@@ -74,8 +74,8 @@ class OpenFd:
     """The replicas on which the fd is not open."""
     unsure: Missing = frozenset()
     """The replicas in `missing` that may still have the fd open, but perhaps without its locks."""
-    generation: int = 0
-    """The membership epoch (`Replicas.generation`) of the last attempt to reopen the fd."""
+    epoch: int = 0
+    """The membership epoch of the last attempt to reopen the fd."""
     following: ReplyFuture[None] | None = None
     """The reopen attempt in progress, if any."""
     lost: bool = False
@@ -176,7 +176,7 @@ class OpenFiles:
         replies have arrived.
         """
         afr = self._afr
-        generation, fences = afr.replicas.generation, dict(afr.fencing.fences)
+        epoch, fences = afr.replicas.epoch, dict(afr.fencing.fences)
         try:
             reply, missing = await work
         except Exception:
@@ -190,7 +190,7 @@ class OpenFiles:
             self._answers.pop(fd, None)
         if afr.fencing.fences:
             self.expect_late(fd, afr.fencing.fenced_since(fences))
-        fd.slots[afr] = OpenFd(flags, missing=missing, generation=generation, were_offline=missing)
+        fd.slots[afr] = OpenFd(flags, missing=missing, epoch=epoch, were_offline=missing)
         self._pinned[fd] = reply.iatt.gfid if isinstance(reply, Made) else fd.gfid  # a new file's fd has no gfid yet
         afr.replicas.inodes.pin(self._pinned[fd])
         return reply
@@ -289,8 +289,8 @@ class OpenFiles:
         the graph finishes the work.
         """
         afr = self._afr
-        if slot.following is None and (again or slot.generation != afr.replicas.generation):
-            slot.generation = afr.replicas.generation
+        if slot.following is None and (again or slot.epoch != afr.replicas.epoch):
+            slot.epoch = afr.replicas.epoch
             slot.following = afr.tasks.start(self._reopen(fd, slot))
         if slot.following is not None:
             await slot.following

@@ -156,7 +156,7 @@ class DegradedLocks:
         The cache may still blame a replica that another client has healed. A change would then fail if the other
         replicas went offline in the middle of it.
         """
-        self.afr.replicas.generation += 1
+        self.afr.replicas.epoch += 1
         self.afr.eager_locks.close_all_soon()
 
     def _own_call(self) -> Call:

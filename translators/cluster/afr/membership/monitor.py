@@ -191,7 +191,7 @@ class MembershipMonitor:
             self._afr.tasks.start_daemon(self._watch_successors())
 
     def changed(self, child: int) -> None:
-        """Probe a child again after a change below it, which may have made it unclean or trusted again."""
+        """Probe a child again after a change below it, which may have made it suspect or trusted again."""
         self._probe_idle(self._members.identities.keys() & {child})
 
     def close(self) -> None:
@@ -333,7 +333,7 @@ class MembershipMonitor:
         self._learn_mirrors_above(child, xdata)
         if isinstance(volume_id := xdata.get(VOLUME_ID_KEY), bytes) and len(volume_id) == ID_BYTES:
             self._channels[child].volume_id = volume_id
-        news = self._afr.unclean.learn(child, bool(xdata.get(SUSPECT_KEY)))
+        news = self._afr.suspects.learn(child, bool(xdata.get(SUSPECT_KEY)))
         news |= self._confirm(child)
         was_marked, member.marked_strict = member.marked_strict, ModeMarker.read(xdata) is not None
         news |= was_marked != member.marked_strict
@@ -625,7 +625,7 @@ class MembershipMonitor:
     async def write_member_lists(self) -> None:
         """Write all members' pending keys to every root, so that a client whose spec omits a replica learns of it."""
         replicas = self._afr.replicas
-        if self._order.unconfigured or len(replicas.up) < len(replicas.children):
+        if self._order.unconfigured or not replicas.all_online:
             return
         for child in sorted(replicas.up):
             member_list = self._order_on(child).in_stored_order(replicas.keys.pending)

@@ -126,7 +126,7 @@ async def _outdated_in_directory(afr: ReplicaSet, directory: Gfid) -> set[int]:
     """
     call, behind = afr.replicas.own_call(), set[int]()
     for name, parts in (await first_journal_page(afr, call, directory)).items():
-        missing = {child for child, stood in parts.items() if stood != LACKED}
+        missing = {child for child, pre_image in parts.items() if pre_image != LACKED}
         place = Loc(parent=directory, name=name)
         if name and not behind >= missing and disagree(await look(afr, call, place)):
             with suppress(ReplicasDiffer):
@@ -459,13 +459,13 @@ class OlderDisk:
             return False
         call, keys = self.afr.replicas.own_call(), self.afr.replicas.keys
         missed = {
-            entry.copy: entry.stood for entry in await read_journal(self.afr.children[self.child], call, old.gfid)
+            entry.copy: entry.pre_image for entry in await read_journal(self.afr.children[self.child], call, old.gfid)
         }
         for witness in self.witnesses:
-            stood, found = missed.get(keys.tag(witness)), await probe(self.afr, witness, Loc(old.gfid))
-            if found is None or stood is None or any(found.record.pending[self.child]):
+            pre_image, found = missed.get(keys.tag(witness)), await probe(self.afr, witness, Loc(old.gfid))
+            if found is None or pre_image is None or any(found.record.pending[self.child]):
                 return False
-            if not await self.afr.clocks.is_still(witness, found.iatt, stood):
+            if not await self.afr.clocks.is_still(witness, found.iatt, pre_image):
                 return False
         return True
 
@@ -506,7 +506,7 @@ class OlderDisk:
                 for entry in self._own_changes[directory]
                 if entry.copy == tag
                 and entry.name in own.keys() & there.keys()
-                and await self.afr.clocks.is_still(witness, there[entry.name], entry.stood)
+                and await self.afr.clocks.is_still(witness, there[entry.name], entry.pre_image)
             ]
             blame = self.afr.replicas.keys.blame([witness], [Kind.ENTRY])
             for start in range(0, len(missed), BATCH_ENTRIES):

@@ -501,7 +501,7 @@ async def report_possible_loss(afr: ReplicaSet, remaining: Collection[int], on: 
     The journal of what the remaining replicas missed is lost with them, and only the mirror above can restore it.
     """
     if afr.is_inner and afr.replicas.quorum.met(set(range(len(afr.children))).difference(remaining)):
-        await afr.unclean.report_to_mirror_above(on)
+        await afr.suspects.report_to_mirror_above(on)
 
 
 def older_than(afr: ReplicaSet, monitor: MembershipMonitor, name: str) -> list[str]:
@@ -622,14 +622,14 @@ async def _blame_for(
     record, moves = Changelog.read(keys, found.xdata), Changelog.of_moves(keys, found.xdata)
     if older is not None and drop_its_blame and found.iatt.is_file and await older.is_ahead(found.iatt, record):
         return
-    stood = NOTHING  # may be an out-of-band edit, which a heal saves as a conflict copy if it differs
+    pre_image = NOTHING  # may be an out-of-band edit, which a heal saves as a conflict copy if it differs
     if older is not None and found.iatt.is_dir:
         await older.save_directory_journal(gfid, record)
     elif older is not None and found.iatt.is_file:
-        stood = await older.state_of(found.iatt, record)
+        pre_image = await older.state_of(found.iatt, record)
     if drop_its_blame and (update := clear(record.marks(keys) | dict(zip(keys.moved, moves.pending, strict=True)))):
         await update.store(node, call, loc)
-    held = {CONTENTS: stood} if found.iatt.is_file else {}
+    held = {CONTENTS: pre_image} if found.iatt.is_file else {}
     for witness in sorted(witnesses):
         if missed := [kind for kind in kinds if drop_its_blame or not record.pending[witness][kind]]:
             await _store_if_present(keys.blame([child], missed, held), afr.children[witness], call, loc)

@@ -210,7 +210,7 @@ class Member:
     """
     reported_newer: tuple[str, ...] = ()
     """Like a set in `needs` that is not met, but by name and from the stale marker of another client."""
-    unclean: bool = False
+    suspect: bool = False
     """Whether its host lost power while it was in use."""
     blames_peers: bool = False
     """Whether its heal index was not empty at the last probe."""
@@ -268,7 +268,7 @@ class Members:
         """Online or fenced."""
         self.resyncing: set[int] = set()
         """Accepted and not yet complete. They serve only alongside a complete replica."""
-        self.unclean: set[int] = set()
+        self.suspects: set[int] = set()
 
     def __getitem__(self, index: int) -> Member:
         return self._members[index]
@@ -284,7 +284,7 @@ class Members:
             (self.online, self.in_state(State.ONLINE)),
             (self.active, self.in_state(State.ONLINE, State.FENCED)),
             (self.resyncing, self.where(lambda member: member.resync and not member.resync.is_outdated)),
-            (self.unclean, self.where(lambda member: member.unclean)),
+            (self.suspects, self.where(lambda member: member.suspect)),
         ):
             if derived != current:
                 derived.clear()

@@ -113,7 +113,7 @@ def _are_alike(iatts: Sequence[Iatt]) -> bool:
 
 def is_plain(afr: ReplicaSet) -> bool:
     """Return whether all replicas are online and a lookup would depend on nothing but their replies."""
-    if len(afr.replicas.up) < len(afr.children) or afr.unclean.children or afr.replicas.keys.arbiters:
+    if not afr.replicas.all_online or afr.suspects.children or afr.replicas.keys.arbiters:
         return False
     if afr.strict_reads or afr.laggard_timeout or afr.choice.shared or not afr.wanted_copies.everywhere:
         return False
@@ -128,17 +128,17 @@ async def resolve_by_counters(afr: ReplicaSet, call: Call, queries: Sequence[Pat
     if not is_plain(afr):
         return [None] * len(queries)
     replicas = afr.replicas
-    generation, moment, everyone = replicas.generation, replicas.moment, frozenset(replicas.up)
+    epoch, moment, everyone = replicas.epoch, replicas.moment, frozenset(replicas.up)
     asking = call.with_xdata({**call.xdata, **replicas.keys.asked} if call.xdata else replicas.keys.asked)
     replies = [outcome.reply for outcome in await call_each(afr.children, resolve, asking, queries).all()]
-    if generation != replicas.generation or afr.unclean.children:
+    if epoch != replicas.epoch or afr.suspects.children:
         return [None] * len(queries)
     results: list[Iatt | None] = []
     for query, found in zip(queries, zip(*replies, strict=True), strict=True):
         iatt = _agreed(afr, everyone, found) if GLUSTERFS_OWN not in query.path else None
         if iatt is not None and iatt is not NO_OBJECT:
             version = version_of(afr.choice.of(everyone, iatt.gfid), iatt)
-            replicas.inodes[iatt.gfid].cache_all_good(generation, moment, everyone, version)
+            replicas.inodes[iatt.gfid].cache_all_good(epoch, moment, everyone, version)
         results.append(iatt)
     return results
 
@@ -151,7 +151,7 @@ def _agreed(afr: ReplicaSet, everyone: frozenset[int], found: Sequence[Iatt | No
     for other in found[1:]:
         if other is None or not alike(first, other):
             return None
-    if first.gfid in afr.replicas.saved_anew:
+    if first.gfid in afr.replicas.uncompared:
         return None
     return found[afr.choice.of(everyone, first.gfid)]
 
@@ -165,21 +165,21 @@ ZERO_COUNTERS = frozenset((None, ZEROS))
 def fast_lookup(
     afr: ReplicaSet,
     loc: Loc,
-    generation: int,
+    epoch: int,
     moment: int,
     outcomes: Mapping[int, Outcome[LookedUp]],
     voters: Collection[int],
 ) -> LookedUp | None:
     """Return the reply if every online replica has the object, all copies agree, and none has counters.
 
-    Return None if `lookup` has to evaluate the copies. `generation` and `moment` are the values in `Replicas` when the
+    Return None if `lookup` has to evaluate the copies. `epoch` and `moment` are the values in `Replicas` when the
     children were asked.
     """
     replicas = afr.replicas
     up = replicas.up
-    if voters != up or outcomes.keys() != up or generation != replicas.generation:
+    if voters != up or outcomes.keys() != up or epoch != replicas.epoch:
         return None
-    if afr.strict_reads or afr.unclean.children or replicas.keys.arbiters:
+    if afr.strict_reads or afr.suspects.children or replicas.keys.arbiters:
         return None
     first: Iatt | None = None
     for outcome in outcomes.values():
@@ -194,14 +194,14 @@ def fast_lookup(
             return None  # see `looks_edited`
     assert first is not None
     gfid, good = first.gfid, frozenset(voters)
-    if (loc.name and loc.gfid not in (NULL_GFID, gfid)) or gfid in replicas.saved_anew:
+    if (loc.name and loc.gfid not in (NULL_GFID, gfid)) or gfid in replicas.uncompared:
         return None
     if afr.transactions.own_dirty_counts(gfid, moment) or afr.fencing.readable(gfid, good) != good:
         return None
     chosen = afr.choice.of(good, gfid)
     answer = outcomes[chosen].reply
-    replicas.inodes[gfid].cache_all_good(generation, moment, good, version_of(chosen, answer.iatt))
-    xdata = afr.unclean.shown(answer.xdata) if gfid == ROOT_GFID else answer.xdata
+    replicas.inodes[gfid].cache_all_good(epoch, moment, good, version_of(chosen, answer.iatt))
+    xdata = afr.suspects.shown(answer.xdata) if gfid == ROOT_GFID else answer.xdata
     return LookedUp(answer.iatt, answer.postparent, without_own(replicas.keys, xdata))
 
 

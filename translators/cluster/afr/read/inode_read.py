@@ -157,7 +157,7 @@ async def quorum_copies_locked(afr: ReplicaSet, call: Call, gfid: Gfid) -> Async
 def _agreed(afr: ReplicaSet, call: Call, inspection: Inspection) -> frozenset[int]:
     """Return the inspected copies that a quorum agrees on, if any.
 
-    For internal calls one good copy is enough. If the other replicas are unclean, only an afr above can restore them,
+    For internal calls one good copy is enough. If the other replicas are suspect, only an afr above can restore them,
     and to do so it has to read what is here.
     """
     quorum = Quorum(len(afr.children), 1) if call.internal else afr.replicas.quorum

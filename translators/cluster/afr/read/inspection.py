@@ -241,7 +241,7 @@ async def inspect(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
     Retry if something changed meanwhile, since the replies may not show how that change ended.
     """
     for _ in range(INSPECTIONS_MAX):
-        generation, moment = afr.replicas.generation, afr.replicas.moment
+        epoch, moment = afr.replicas.epoch, afr.replicas.moment
         outcomes = await look(afr, call, Loc(gfid))
         if not afr.replicas.quorum.met(
             {child for child, outcome in outcomes.items() if outcome.errno != errno.ENOTCONN}
@@ -254,22 +254,22 @@ async def inspect(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
             raise fail(errno.ESTALE, gfid) if error.errno == errno.ENOENT else error
         if len(copies) < len(outcomes):
             await reject_if_stale(afr, gfid, outcomes, copies)
-        inspection = inspection_of(afr, gfid, generation, moment, copies)
+        inspection = inspection_of(afr, gfid, epoch, moment, copies)
         inspection.stale_links = await stale_links(afr, gfid, copies)
         if afr.replicas.inodes[gfid].learn(inspection):
             break
     return inspection
 
 
-def inspection_of(afr: ReplicaSet, gfid: Gfid, generation: int, moment: int, copies: Mapping[int, Copy]) -> Inspection:
-    """Evaluate the copies. `generation` and `moment` are the values in `Replicas` when the children were asked."""
+def inspection_of(afr: ReplicaSet, gfid: Gfid, epoch: int, moment: int, copies: Mapping[int, Copy]) -> Inspection:
+    """Evaluate the copies. `epoch` and `moment` are the values in `Replicas` when the children were asked."""
     alike = not conflict([copy.iatt for copy in copies.values()])
-    good = afr.unclean.readable(copies) if alike else frozenset[int]()
+    good = afr.suspects.readable(copies) if alike else frozenset[int]()
     good = afr.fencing.readable(gfid, good)
     for copy in copies.values():
         if any(copy.record.unverified):
             afr.replicas.unverified[gfid] = copy.iatt.size
-    return Inspection(generation, moment, copies, good, afr.transactions.own_dirty_counts(gfid, moment))
+    return Inspection(epoch, moment, copies, good, afr.transactions.own_dirty_counts(gfid, moment))
 
 
 def require_quorum(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]]) -> None:

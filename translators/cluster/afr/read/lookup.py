@@ -92,7 +92,7 @@ def _lock_for(kind: Kind, loc: Loc) -> Lock:
 
 def may_differ_on_absent_server(afr: ReplicaSet, directory: Gfid) -> bool:
     """Return whether the directory was dirty when last inspected, and a server now offline was not blamed for it."""
-    if not afr.servers or len(afr.replicas.up) == len(afr.children):
+    if not afr.servers or afr.replicas.all_online:
         return False
     state = afr.replicas.inodes.known(directory)
     return state is not None and not state.in_doubt <= afr.replicas.up
@@ -139,7 +139,7 @@ async def assign_gfid(
             if not found and (unusable := [each for each in outcomes.values() if each.errno in UNUSABLE]):
                 raise fail(unusable[0].errno, loc.name)
             if without_gfid and len(found) > 1 and all(iatt.is_file for iatt in found):
-                afr.replicas.saved_anew.add(found[0].gfid)  # a common name does not make them identical
+                afr.replicas.uncompared.add(found[0].gfid)  # a common name does not make them identical
     refusing = [child for child in saved if child in outcomes and outcomes[child].errno == errno.ENODATA]
     if refusing and found and found[0].is_file and not call.internal:
         await _settle_backup(afr, loc, found[0], refusing[0])
@@ -394,23 +394,23 @@ async def lookup(
         raise fail(errno.ENOTCONN, f"{afr.name}: quorum is not met")
     if not settled and may_differ_on_absent_server(afr, loc.parent) and await is_abandoned(afr, loc.parent):
         await afr.healer.settle_in_doubt((loc.parent,), waits=False)
-    generation, moment = afr.replicas.generation, afr.replicas.moment
+    epoch, moment = afr.replicas.epoch, afr.replicas.moment
     asked = call.xdata
     if asked and "gfid-req" in asked:
         asked = {key: value for key, value in asked.items() if key != "gfid-req"}
     if call.internal and loc.gfid == ROOT_GFID:
         asked = {**(asked or {}), afr.replicas.keys.suspect: 1}
     outcomes = await look(afr, call, loc, asked, way)
-    answer = fast_lookup(afr, loc, generation, moment, outcomes, voters)
+    answer = fast_lookup(afr, loc, epoch, moment, outcomes, voters)
     if answer is not None:
         return _merged(afr, answer, outcomes, voters) if asked else answer
     if (absence := fast_enoent(outcomes, voters)) is not None:
         raise absence
     if loc.named and not settled and not way and await _was_moved_out_with_parent(afr, call, loc, outcomes):
         await afr.healer.settle_ancestors(loc.parent)
-        generation, moment = afr.replicas.generation, afr.replicas.moment
+        epoch, moment = afr.replicas.epoch, afr.replicas.moment
         outcomes = await look(afr, call, loc, asked)
-    replies = await _ask_again(afr, call, loc, asked, Replies(generation, moment, outcomes), voters, bool(way))
+    replies = await _ask_again(afr, call, loc, asked, Replies(epoch, moment, outcomes), voters, bool(way))
     if replies.differ_under_lock and not settled and (await inspect(afr, call, loc.parent)).may_change:
         await afr.healer.settle_in_doubt((loc.parent,))
         return await lookup(afr, call, loc, settled=True, way=way)
@@ -566,7 +566,7 @@ async def _reply(
         copies = copies_of(afr.replicas.keys, outcomes)
         same_object = {child: copy for child, copy in copies.items() if copy.iatt.gfid == gfid}
     await reject_if_stale(afr, gfid, outcomes, same_object)
-    inspection = inspection_of(afr, gfid, replies.generation, replies.moment, same_object)
+    inspection = inspection_of(afr, gfid, replies.epoch, replies.moment, same_object)
     inspection.stale_links = await stale_links(afr, gfid, same_object)
     afr.replicas.inodes[gfid].learn(inspection)
     if loc.named and not settled and _may_be_edited(afr, gfid, inspection) and await afr.healer.examine(gfid):
@@ -580,7 +580,7 @@ async def _reply(
 
 def _may_be_edited(afr: ReplicaSet, gfid: Gfid, inspection: Inspection) -> bool:
     """Return whether a copy may have been replaced, edited, or restored with old blame, out of band."""
-    if gfid in afr.replicas.saved_anew or inspection.looks_edited(afr.choice.shared):
+    if gfid in afr.replicas.uncompared or inspection.looks_edited(afr.choice.shared):
         return True
     return bool(later_than_accusers(inspection.copies))
 
@@ -598,9 +598,9 @@ async def _at_other_names(
 
 @frozen
 class Replies:
-    """The children's replies, with the `generation` and `moment` of `Replicas` when they were asked."""
+    """The children's replies, with the `epoch` and `moment` of `Replicas` when they were asked."""
 
-    generation: int
+    epoch: int
     moment: int
     outcomes: dict[int, Outcome[LookedUp]]
     differ_under_lock: bool = False
@@ -617,24 +617,24 @@ async def _ask_again(
     has_path_hint: bool,
 ) -> Replies:
     """Repeat the lookup after assigning a gfid to an object without one, and if the `voters` disagree."""
-    generation, moment, outcomes = replies.generation, replies.moment, replies.outcomes
+    epoch, moment, outcomes = replies.epoch, replies.moment, replies.outcomes
     if has_path_hint and any(outcome.errno == errno.ESTALE for outcome in outcomes.values()):
         raise fail(errno.ESTALE, loc.name)
     without_gfid = {child for child, outcome in outcomes.items() if outcome.errno == errno.ENODATA}
-    if without_gfid and afr.unclean.children:  # the healer needs the missing gfid to spot out-of-band files there
-        without_gfid -= afr.unclean.silent((await inspect(afr, call, loc.parent)).copies)
+    if without_gfid and afr.suspects.children:  # the healer needs the missing gfid to spot out-of-band files there
+        without_gfid -= afr.suspects.silent((await inspect(afr, call, loc.parent)).copies)
     if without_gfid:
         have_parent = sorted(child for child, outcome in outcomes.items() if outcome.errno != errno.ESTALE)
         await assign_gfid(afr, call, loc, asked, voters, have_parent)
-        generation, moment = afr.replicas.generation, afr.replicas.moment
+        epoch, moment = afr.replicas.epoch, afr.replicas.moment
         outcomes = await look(afr, call, loc, asked)
     differ = False
     if loc.named and disagree({child: outcomes[child] for child in voters if child in outcomes}):
-        generation, moment = afr.replicas.generation, afr.replicas.moment
+        epoch, moment = afr.replicas.epoch, afr.replicas.moment
         outcomes, locked = await _locked_lookup(afr, call, loc, asked, voters)
         differ = locked and disagree({child: outcomes[child] for child in voters if child in outcomes})
     require_quorum(afr, outcomes)
-    return Replies(generation, moment, outcomes, differ)
+    return Replies(epoch, moment, outcomes, differ)
 
 
 async def _quorum_reply(
@@ -714,7 +714,7 @@ def _absent(afr: ReplicaSet, outcomes: Mapping[int, Outcome[LookedUp]], voters: 
 def _answer(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]], good: Collection[int], gfid: Gfid) -> LookedUp:
     """Return the read replica's reply, without this afr's own keys."""
     reply = outcomes[afr.read_child(good, gfid)].reply
-    xdata = afr.unclean.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
+    xdata = afr.suspects.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
     return LookedUp(reply.iatt, reply.postparent, without_own(afr.replicas.keys, xdata))
 
 

@@ -246,8 +246,8 @@ class JoinedListing:
             self._asked.setdefault(child, ReplyFuture()).resolve(entries)
 
     def _is_listing_trusted(self, child: int) -> bool:
-        """Return whether a replica's entries count. An unclean one may have entries that were removed long ago."""
-        return child not in self.afr.unclean.children
+        """Return whether a replica's entries count. A suspect one may have entries that were removed long ago."""
+        return child not in self.afr.suspects.children
 
     def ask_others(self, gfid: Gfid) -> None:
         """Request the listings of the other replicas, unless that has been done."""
@@ -308,7 +308,7 @@ async def _checked(afr: ReplicaSet, call: Call, parent: Gfid, entry: Entry) -> E
     except OSError as error:  # an entry in split-brain is listed, since the operator must resolve it
         if error.errno in ABSENT:
             return None
-        if afr.strict_reads and len(afr.replicas.up) < len(afr.children):
+        if afr.strict_reads and not afr.replicas.all_online:
             raise  # only the offline replica may know whether it exists
         return Entry(entry.name, entry.offset, entry.kind)
     return Entry(entry.name, entry.offset, found.iatt.kind >> 12)
@@ -338,7 +338,7 @@ async def compare_listed(
     listing.learns = bool(unknown)
     if not (unknown or afr.is_alone) or not entries:
         return
-    generation, moment, up = replicas.generation, replicas.moment, frozenset(replicas.up)
+    epoch, moment, up = replicas.epoch, replicas.moment, frozenset(replicas.up)
     others = [replicas.children[child] for child in sorted(up - {first})]
     by_name = {entry.name: entry for entry in entries}
     found: dict[Gfid, dict[int, Copy]] = {gfid: {} for gfid in unknown.values()}
@@ -369,7 +369,7 @@ async def compare_listed(
             learn(first, entry, entry.iatt)
     for gfid, listed_by in found.items():
         if listed_by.keys() == up:
-            inspection = inspection_of(afr, gfid, generation, moment, listed_by)
+            inspection = inspection_of(afr, gfid, epoch, moment, listed_by)
             if inspection.readable == up:
                 replicas.inodes[gfid].learn(inspection)
 

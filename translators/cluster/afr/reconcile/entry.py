@@ -168,10 +168,10 @@ class Directory:
     lacking: frozenset[int] = NO_REPLICAS
     """The members that lack the directory itself. A heal creates it there before it judges the entries."""
     resyncing: frozenset[int] = NO_REPLICAS
-    unclean: frozenset[int] = NO_REPLICAS
+    suspects: frozenset[int] = NO_REPLICAS
     """The replicas, other than sources, that have lost power."""
     silent: frozenset[int] = NO_REPLICAS
-    """The unclean replicas whose entries here prove nothing (see `UncleanReplicas.silent`)."""
+    """The suspect replicas whose entries here prove nothing (see `SuspectReplicas.silent`)."""
     has_servers: bool = False
     below_unify: bool = False
     heal: HealState = field(factory=HealState)
@@ -189,9 +189,9 @@ class Directory:
         """Return whether the journal lists every change that the replica has missed here.
 
         Older releases and GlusterFS clients write only the counters. A resyncing replica may have been rolled back, and
-        an unclean one may have lost any change.
+        a suspect one may have lost any change.
         """
-        return child in self.journaled and child not in self.resyncing and child not in self.unclean
+        return child in self.journaled and child not in self.resyncing and child not in self.suspects
 
 
 @define(eq=False)

@@ -141,11 +141,11 @@ def _common_baselines(states: Mapping[int, BaselineState]) -> Mapping[int, Basel
 
 
 async def _trusted_states(healing: HealContext) -> Mapping[int, BaselineState]:
-    """Return `states_of`, or nothing while a replica is resyncing or unclean.
+    """Return `states_of`, or nothing while a replica is resyncing or suspect.
 
     What such a replica holds may be an older state rather than an edit.
     """
-    return {} if healing.afr.replicas.resyncing or healing.afr.unclean.children else await states_of(healing)
+    return {} if healing.afr.replicas.resyncing or healing.afr.suspects.children else await states_of(healing)
 
 
 def _fits(state: BaselineState) -> bool:
@@ -279,7 +279,7 @@ async def examine_contents(healing: HealContext, quick: bool = False) -> None:
     iatts = {child: copy.iatt for child, copy in healing.copies.items()}
     if len(iatts) < 2 or healing.marked(Kind.DATA):
         return
-    is_new = healing.gfid in healing.afr.replicas.saved_anew
+    is_new = healing.gfid in healing.afr.replicas.uncompared
     if quick and _seem_alike(iatts) and (not is_new or await _seem_copied(healing, iatts)):
         if is_new and healing.size > 2 * END_BYTES:
             await healing.store(flag(healing.keys.unverified), iatts)

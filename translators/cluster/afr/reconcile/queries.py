@@ -35,7 +35,7 @@ def directory_state(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], mem
     A resyncing replica is a source only as a last resort: it may have come with old entries for which it is not blamed.
     """
     members, resyncing = frozenset(members), frozenset(afr.replicas.resyncing)
-    blame = direction(afr.unclean.as_if_blamed(copies, Kind.ENTRY), Kind.ENTRY, afr.replicas.quorum.majority)
+    blame = direction(afr.suspects.as_if_blamed(copies, Kind.ENTRY), Kind.ENTRY, afr.replicas.quorum.majority)
     unblamed = blame.sources & members
     sources = members if blame.split else unblamed - resyncing or unblamed
     unknown_outcomes = witnessed(copies, Kind.ENTRY)
@@ -49,8 +49,8 @@ def directory_state(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], mem
         dirty=taking_part(copies),
         lacking=members - copies.keys(),
         resyncing=resyncing,
-        unclean=frozenset(afr.unclean.children) - sources,
-        silent=afr.unclean.silent(copies) - sources,
+        suspects=frozenset(afr.suspects.children) - sources,
+        silent=afr.suspects.silent(copies) - sources,
         has_servers=bool(afr.servers),
         below_unify=afr.below_a_unify,
     )

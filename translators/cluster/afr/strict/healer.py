@@ -69,7 +69,7 @@ class StrictHealer(HealService):
 
     def _rebuilding(self) -> list[int]:
         members = self.afr.replicas.members
-        return sorted(members.online & (members.resyncing | members.unclean))
+        return sorted(members.online & (members.resyncing | members.suspects))
 
     async def _poll_rebuilding(self) -> None:
         while self._rebuilding():
@@ -82,11 +82,11 @@ class StrictHealer(HealService):
 
     async def candidates(self, full: bool, on: Collection[int] | None = None) -> set[Gfid]:
         while self.may_heal:
-            generation = self.afr.replicas.generation
+            epoch = self.afr.replicas.epoch
             try:
                 return await self._search(full, on)
             except OSError:
-                if generation == self.afr.replicas.generation:  # otherwise a replica may have gone offline
+                if epoch == self.afr.replicas.epoch:  # otherwise a replica may have gone offline
                     raise
         raise fail(errno.ENOTCONN, f"{self.afr.name}: quorum is not met")
 
@@ -98,7 +98,7 @@ class StrictHealer(HealService):
                 afr.replicas.children_up, afr.replicas.own_call(), skips=lambda _, error: error.errno in DAMAGED
             ):
                 found.update(iatt.gfid for iatt in directory.objects)
-        for replica in sorted(afr.unclean.children & afr.replicas.up):
+        for replica in sorted(afr.suspects.children & afr.replicas.up):
             found |= await unverified(afr, replica)
         return found
 
@@ -195,10 +195,10 @@ class StrictHealer(HealService):
             await self._drain_indices(run)
         if run.is_requested:
             await self._heal_scope(run, [gfid for gfid, item in run.left.items() if item.code is HealCode.BLOCKED])
-        for replica in sorted(members.unclean & members.online):
+        for replica in sorted(members.suspects & members.online):
             if not await self.unhealed(await unverified(afr, replica)):  # what remains has been removed
                 await flag_unverified(afr, replica)
-                afr.unclean.rebuilt.update(filter(has_stayed, [replica]))
+                afr.suspects.rebuilt.update(filter(has_stayed, [replica]))
         await trust_rebuilt(afr)
         if any(map(run.has_completed, markers)):
             await run.heal_all(await self.candidates(True) - run.compared)  # no index has to list an absent copy
@@ -216,14 +216,14 @@ class StrictHealer(HealService):
         """Heal what the indices list, and destroy what is parked."""
         afr = self.afr
         for _ in range(PASSES_MAX):
-            before, destroyed = (run.repairs, afr.replicas.generation), 0
+            before, destroyed = (run.repairs, afr.replicas.epoch), 0
             await run.heal_all({*await self.candidates(False), *run.left, *run.suspects}, are_indexed=True)
             try:
                 destroyed = await self.mirror.sweeper.sweep()
             except OSError:
-                if not run.left and before[1] == afr.replicas.generation:  # otherwise the cause is known
+                if not run.left and before[1] == afr.replicas.epoch:  # otherwise the cause is known
                     raise
-            if before == (run.repairs, afr.replicas.generation) and not (destroyed and run.left):
+            if before == (run.repairs, afr.replicas.epoch) and not (destroyed and run.left):
                 break
 
 

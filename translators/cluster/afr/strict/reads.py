@@ -141,7 +141,7 @@ class Reader:
         return rules.confirms_read(replica, term, copies_in(seen), self._replicas, seen[replica].iatt.is_dir)
 
     def _now(self) -> tuple[int, int]:
-        return self._afr.replicas.generation, self._afr.replicas.moment
+        return self._afr.replicas.epoch, self._afr.replicas.moment
 
     def _learn(self, target: Loc | Fd, seen: Mapping[int, Seen], since: tuple[int, int]) -> frozenset[int]:
         """Return the readable copies among those that were asked for at `since`, and cache them."""
@@ -210,7 +210,7 @@ class Reader:
 
         If the counts still differ after a heal, the highest is used: shard deletes a file's blocks with its last link.
         """
-        gfid, epoch = iatt.gfid, self._afr.replicas.generation
+        gfid, epoch = iatt.gfid, self._afr.replicas.epoch
         if iatt.is_dir or iatt.nlink == self._recovery.hints[gfid].links:
             return iatt
         counts = self._learn_links(gfid, await self._holds.inspect(gfid))
@@ -265,7 +265,7 @@ class Reader:
     async def _unanimous(self, call: Call, loc: Loc) -> tuple[Outcome[LookedUp], Outcomes] | None:
         """Look a name up without regard to its directory's state. Return None unless all replicas agree."""
         afr = self._afr
-        if afr.strict_reads or len(afr.replicas.up) < self._replicas:
+        if afr.strict_reads or not afr.replicas.all_online:
             return None
 
         def ask(replica: int) -> Awaitable[LookedUp]:
@@ -309,7 +309,7 @@ class Reader:
                 if not (is_full and rules.has_quorum(copies, self._replicas) and rules.sources(copies)):
                     raise
                 reply = outcomes[min(rules.sources(copies))].reply
-        xdata = afr.unclean.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
+        xdata = afr.suspects.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
         return LookedUp(await self.with_links(reply.iatt), None, without_own(afr.replicas.keys, xdata))
 
     def _alike_while_changing(self, call: Call, seen: Mapping[int, Seen]) -> Collection[int]:
@@ -335,7 +335,7 @@ class Reader:
         asking = inspecting(afr, call)
 
         async def ask(replica: int) -> tuple[int, int | None, Entries] | list[Entry]:
-            node, epoch = afr.children[replica], afr.replicas.generation
+            node, epoch = afr.children[replica], afr.replicas.epoch
             if listing.replica is not None and (listing.replica, listing.epoch) != (replica, epoch):
                 return await entries_of(node, afr.replicas.own_call(), fd.gfid)
             is_open = replica not in fd.slots.get(afr, ANONYMOUS).missing
@@ -357,7 +357,7 @@ class Reader:
         An entry that would need a recovery or another client's lock gets none.
         """
         afr, unsure = self._afr, list[tuple[Entry, Loc]]()
-        is_healthy = not afr.strict_reads and len(afr.replicas.up) == self._replicas and await nothing_is_pending(afr)
+        is_healthy = not afr.strict_reads and afr.replicas.all_online and await nothing_is_pending(afr)
         for entry in page.entries:
             iatt, xdata = entry.iatt, entry.xdata
             entry.iatt = entry.xdata = None

@@ -150,7 +150,7 @@ class Recovery:
     async def _indexed(self) -> set[Gfid]:
         afr = self._afr
         found = await afr.healer.marked(INDICES) or set()
-        return found.union(*[await unverified(afr, each) for each in sorted(afr.replicas.up & afr.unclean.children)])
+        return found.union(*[await unverified(afr, each) for each in sorted(afr.replicas.up & afr.suspects.children)])
 
     async def heal(
         self, gfid: Gfid, verify: bool = False, chosen: int | None = None, removed: Collection[Gfid] = ()

@@ -49,7 +49,7 @@ class Sweeper:
     async def _sweep_later(self) -> None:
         try:
             while self._is_due:
-                is_degraded = len(self._afr.replicas.up) < len(self._afr.children)
+                is_degraded = not self._afr.replicas.all_online
                 await self._afr.seams.clock.sleep(DEGRADED_DELAY_SECONDS if is_degraded else DELAY_SECONDS)
                 await self.catch_up()
         finally:
@@ -103,9 +103,9 @@ class Sweeper:
         An entry's name changes whenever it is parked again, so two equal listings show that it had no name in between.
         """
         afr, up = self._afr, frozenset(self._afr.replicas.up)
-        generation, is_complete = afr.replicas.generation, len(up) == len(afr.children)
+        epoch, is_complete = afr.replicas.epoch, afr.replicas.all_online
         has_majority = rules.is_majority(len(up - afr.replicas.resyncing), len(afr.children))
-        if not is_complete and (not has_majority or up & afr.unclean.children):
+        if not is_complete and (not has_majority or up & afr.suspects.children):
             return {}
         if not (before := await self._nameless(up)):
             return {}
@@ -122,7 +122,7 @@ class Sweeper:
             if outcome.error is not None:
                 raise outcome.error
         after = await self._nameless(up)
-        if generation != afr.replicas.generation:
+        if epoch != afr.replicas.epoch:
             raise OSError(errno.EAGAIN, "a replica came or went")
         return {gfid: entries for gfid, entries in after.items() if _state(entries) == _state(before.get(gfid, {}))}
 

@@ -53,8 +53,8 @@ class Change(Generic[R]):
     asks: Xdata | None = None
     """Extra xdata requests, in addition to those of the call."""
 
-    generation: int = field(init=False)
-    """The membership epoch (`Replicas.generation`) when the fop was sent."""
+    epoch: int = field(init=False)
+    """The membership epoch when the fop was sent."""
     done_on: frozenset[int] = field(init=False, default=frozenset())
     blame: frozenset[int] = field(init=False, default=frozenset())
     """The replicas that missed the change."""
@@ -118,7 +118,7 @@ class Change(Generic[R]):
         Otherwise `judged` must be run.
         """
         transaction = self.transaction
-        self.generation = transaction.afr.replicas.generation
+        self.epoch = transaction.afr.replicas.epoch
         live, every = transaction.live, transaction.afr.children
         if transaction.file_arbiters or self.behind:
             live = live - transaction.file_arbiters - self.behind
@@ -126,9 +126,9 @@ class Change(Generic[R]):
         answers = self._answers = wind(nodes, self.fop, transaction.owned(self.call, self.asks), *self.args)
         return answers.flawless and self._done_everywhere(answers.outcomes)
 
-    def adopt_replies(self, generation: int, answers: Answers[R]) -> None:
+    def adopt_replies(self, epoch: int, answers: Answers[R]) -> None:
         """Adopt the replies to a fop that the caller sent to every child itself, in place of `try_sync`."""
-        self.generation, self._answers = generation, answers
+        self.epoch, self._answers = epoch, answers
 
     def judged(self) -> Phases[None]:
         """Wait for the replies and evaluate them."""
@@ -300,10 +300,10 @@ def _alone(change: Change[Any]) -> Phases[None]:
 # evaluate.
 
 
-def plain_reply(transaction: Transaction, call: Call, generation: int, replies: Sequence[Any]) -> Any | None:
+def plain_reply(transaction: Transaction, call: Call, epoch: int, replies: Sequence[Any]) -> Any | None:
     """Choose the caller's reply from one per child, or return None if `Change` must evaluate them.
 
-    `generation` is the membership epoch in which the fop was sent.
+    `epoch` is the membership epoch in which the fop was sent.
     """
     afr, everywhere, first = transaction.afr, transaction.good_in_all, replies[0]
     replicas = afr.replicas
@@ -322,7 +322,7 @@ def plain_reply(transaction: Transaction, call: Call, generation: int, replies: 
     state = replicas.inodes[gfid]
     if state.changed_at > transaction.began:
         return None
-    state.generation, state.readable, state.inspected_at = generation, everywhere, transaction.began
+    state.epoch, state.readable, state.inspected_at = epoch, everywhere, transaction.began
     return replies[afr.choice.of(everywhere, gfid)]
 
 

@@ -294,7 +294,7 @@ def _reported_pre_images(keys: Keys, replies: Mapping[int, Any]) -> dict[bytes, 
         for child in sorted(reported, key=lambda child: (name, keys.tag(child)) in behind):
             for entry in reported[child]:
                 if entry.name == name:
-                    parts[entry.copy] = parts.get(entry.copy, entry.stood).joined(entry.stood)
+                    parts[entry.copy] = parts.get(entry.copy, entry.pre_image).joined(entry.pre_image)
         if "" in parts:  # a heal that the reporting replica has not seen may have brought a copy up to date
             parts |= {tag: parts[tag].joined(parts[""]) for tag in parts if not parts[tag].is_ours}
     return found
@@ -403,10 +403,10 @@ class EntryWriter:
         shared = self._transactions.try_join_idle(directory) if touched[-1].parent == directory else None
         if shared is None:
             return self.change(touched, None, seen, fop, call, *args)
-        asks, generation = None if seen is None else {PRE_IMAGE_KEY: seen}, afr.replicas.generation
+        asks, epoch = None if seen is None else {PRE_IMAGE_KEY: seen}, afr.replicas.epoch
         replies = wind_fast(afr.children, fop.__name__, (shared.owned(call, asks), *args))
         try:
-            reply: R | None = plain_reply(shared, call, generation, replies) if type(replies) is list else None
+            reply: R | None = plain_reply(shared, call, epoch, replies) if type(replies) is list else None
         except Exception:  # a bug: keep the dirty flags so that a healer compares the replicas
             shared.set_outcome_unknown()
             self._transactions.remove_user(shared)
@@ -415,7 +415,7 @@ class EntryWriter:
             self._transactions.remove_user(shared)
             return reply
         change: Change[R] = NameChange(shared, call, fop, args, fop in MAKERS, asks, touched)
-        change.adopt_replies(generation, answers_of(afr.children, replies))
+        change.adopt_replies(epoch, answers_of(afr.children, replies))
         names = EntryClaim((touched[0].name, touched[-1].name))
         shared.try_enter(names)
         return self._finished(shared, names, change)
@@ -506,9 +506,9 @@ class EntryWriter:
             if emptied is None:
                 shared = self._transactions.entered(directory, names) or await self._enter(call, Loc(directory), names)
                 settled_in = NO_EPOCH
-                while shared.needs_blamed_copy and settled_in != self._afr.replicas.generation:
+                while shared.needs_blamed_copy and settled_in != self._afr.replicas.epoch:
                     self._transactions.leave(shared, names)
-                    settled_in = self._afr.replicas.generation
+                    settled_in = self._afr.replicas.epoch
                     await self._settle(touched)
                     shared = await self._enter(call, Loc(directory), names)
                 if shared.in_doubt:
@@ -530,14 +530,14 @@ class EntryWriter:
         """Find the good copies of the directories, and heal the touched names where necessary."""
         replicas = self._afr.replicas
         while True:
-            generation = replicas.generation
+            epoch = replicas.epoch
             for gfid in _marked(touched):
                 await readable_for(self._afr, call, Loc(gfid))
             states = [(loc, replicas.inodes[loc.parent]) for loc in touched]
             unsettled = [loc for loc, state in states if state.split or not replicas.quorum.met(state.readable)]
             await self._settle(unsettled)
             await self._make_one_copy_good_in_both(call, _marked(touched))
-            if generation == replicas.generation:  # otherwise the membership changed meanwhile
+            if epoch == replicas.epoch:  # otherwise the membership changed meanwhile
                 return
 
     async def _make_one_copy_good_in_both(self, call: Call, directories: Sequence[Gfid]) -> None:
@@ -607,8 +607,8 @@ class EntryWriter:
         """
         afr, place = self._afr, Loc(NULL_GFID, new.parent, new.name)
         are_good = self._transactions.holds_good_copies(new.parent) or may_use_compound(afr, (new.parent,))
-        is_taken_for_free = new.gfid == NULL_GFID and are_good and afr.children_refuse_others
-        replaced = None if is_taken_for_free else await self.replaced(call, place)
+        assume_target_absent = new.gfid == NULL_GFID and are_good and afr.children_refuse_others
+        replaced = None if assume_target_absent else await self.replaced(call, place)
         while True:
             if spare is not None and replaced is not None and _may_be_unseen(self._afr, replaced, new.gfid):
                 await spare(replaced.gfid)
@@ -637,17 +637,17 @@ class EntryWriter:
         afr, made = self._afr, done.reply
         state = afr.replicas.inodes[made.iatt.gfid]
         if made.iatt.gfid == done.call.asked("gfid-req") and state.changed_at <= done.transaction.began:
-            state.generation, state.readable, state.inspected_at = done.generation, done.done_on, done.transaction.began
+            state.epoch, state.readable, state.inspected_at = done.epoch, done.done_on, done.transaction.began
             keys = afr.replicas.keys
             file_arbiters = keys.arbiters | keys.requested_arbiters(done.call.xdata)
             if file_arbiters and made.iatt.is_file and not done.done_on <= file_arbiters:
                 state.file_arbiters, state.witnesses = file_arbiters, file_arbiters & done.done_on
                 state.readable -= file_arbiters
         else:
-            if state.generation == NO_EPOCH and not state.readable:
+            if state.epoch == NO_EPOCH and not state.readable:
                 # Used until the next inspection, which is impossible if the object loses its last name first.
                 state.readable = done.done_on
-            state.generation = NO_EPOCH
+            state.epoch = NO_EPOCH
         return made
 
     async def replaced(self, call: Call, place: Loc) -> Iatt | None:

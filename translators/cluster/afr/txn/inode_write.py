@@ -124,11 +124,11 @@ class DataChange(Change[R]):
     def journal_missed(self) -> None:
         """Journal the file's previous state for the replicas that missed the change.
 
-        The pre-image is unknown if only unclean replicas applied the change, since they may have lost earlier data. A
+        The pre-image is unknown if only suspect replicas applied the change, since they may have lost earlier data. A
         replica whose reply was lost may hold either the old or the new state.
         """
         before: Iatt | None = getattr(self.any_reply, "pre", None)
-        only_suspects = self.done_on <= self.transaction.afr.unclean.children
+        only_suspects = self.done_on <= self.transaction.afr.suspects.children
         pre_image = UNKNOWN if before is None or only_suspects else PreImage.of(before)
         after: Iatt | None = getattr(self.any_reply, "post", None)
         changed = pre_image if after is None or pre_image == UNKNOWN else pre_image.or_changed_to(after)

@@ -210,7 +210,7 @@ def check_stale_copies(
     _leave(transaction, {child: each for child, each in outcomes.items() if each.errno == errno.ENOTCONN}, behind)
     witnesses = {child for child, outcome in outcomes.items() if outcome.ok and child not in tags}
     held = contents_pre_images(outcomes[witness].reply for witness in sorted(witnesses))
-    holds = transaction.afr.unclean.holds
+    holds = transaction.afr.suspects.holds
     # A copy journaled as written by the volume was compared in an earlier transaction.
     compared = [child for child, tag in tags.items() if tag in held and not held[tag].is_ours and child in outcomes]
     iatts = {child: outcomes[child].reply.iatt for child in compared if outcomes[child].ok}
@@ -326,7 +326,7 @@ class Transaction:
     _not_found: dict[int, Loc | Fd] = field(init=False, factory=dict)
     """By replica, the object that it did not find when locking. The cause is checked before the pre-op."""
     _unblamed: frozenset[int] = field(init=False)
-    """The replicas not blamed for this kind of change when the transaction began, including unclean ones."""
+    """The replicas not blamed for this kind of change when the transaction began, including suspect ones."""
     _stale_on_disk: frozenset[int] = field(init=False, default=NO_REPLICAS)
     """The replicas that the pre-op showed to be stale for this kind of change, regardless of the cache."""
     _lacking_bytes: frozenset[int] = field(init=False, default=frozenset())
@@ -355,7 +355,7 @@ class Transaction:
         self._unblamed = frozenset(self.live)
         for gfid in self.gfids:  # a replica that blames another may be down now, but the cache remembers
             self._unblamed &= self.afr.replicas.last_readable(gfid) or self._unblamed
-        self.good = self.good_in_all = self.afr.unclean.prefer_trusted(self._unblamed)
+        self.good = self.good_in_all = self.afr.suspects.prefer_trusted(self._unblamed)
         if len(self.locks) > 1:
             self.locks = sorted(self.locks, key=lambda lock: lock.order)
 
@@ -701,14 +701,14 @@ class Transaction:
                     # If every replica of a directory is blamed, each lacks some entries. All then count as good, and
                     # each entry is decided separately.
                     unblamed = self._unblamed or frozenset(self.live if self.kind is Kind.ENTRY else ())
-                    self.good = self.afr.unclean.prefer_trusted(unblamed)
+                    self.good = self.afr.suspects.prefer_trusted(unblamed)
 
     def _unsettled_copies(self) -> frozenset[int]:
         """Return the participating copies that may differ although none is blamed.
 
         Other replicas do not matter: they are blamed for the coming change, and then healed from these.
         """
-        current = self.afr.unclean.prefer_trusted(self.live - self._stale_on_disk - self.file_arbiters)
+        current = self.afr.suspects.prefer_trusted(self.live - self._stale_on_disk - self.file_arbiters)
         may_differ = len(current) > 1 and is_unsettled(current, self._foreign_dirty.keys(), self.afr.replicas.quorum)
         return current if may_differ else NO_REPLICAS
 
@@ -974,10 +974,10 @@ def may_defer_lock(afr: ReplicaSet, fd: Fd) -> bool:
         if child not in fd.slots or not features_of(child).local_locks:
             return False
     replicas = afr.replicas
-    if not is_healthy(afr) or not afr.is_alone or afr.unclean.children or replicas.keys.arbiters:
+    if not is_healthy(afr) or not afr.is_alone or afr.suspects.children or replicas.keys.arbiters:
         return False
     state = replicas.inodes.known(fd.gfid)
-    if state is None or state.generation != replicas.generation or state.missed_removal:
+    if state is None or state.epoch != replicas.epoch or state.missed_removal:
         return False
     return len(state.readable) == len(replicas.up)
 

@@ -195,9 +195,9 @@ def _gfids(names: Iterable[bytes]) -> set[Gfid]:
 
 def _text(parts: Parts) -> bytes:
     copies: dict[PreImage, str] = {}
-    for copy, stood in sorted(parts.items()):
-        copies[stood] = copies.get(stood, "") + copy
-    return ",".join(f"{tags}:{stood.text}" for stood, tags in copies.items()).encode()
+    for copy, pre_image in sorted(parts.items()):
+        copies[pre_image] = copies.get(pre_image, "") + copy
+    return ",".join(f"{tags}:{pre_image.text}" for pre_image, tags in copies.items()).encode()
 
 
 @lru_cache(maxsize=1024)  # all names that one replica lacked have the same text
@@ -205,10 +205,10 @@ def _parsed(text: str) -> Parts:
     """Parse a symlink target. A part without valid replica tags applies to every replica."""
     found: dict[str, PreImage] = {}
     for part in text.split(","):
-        tags, _, stood = part.partition(":")
+        tags, _, pre_image = part.partition(":")
         copies = [tags[at : at + TAG_LENGTH] for at in range(0, len(tags), TAG_LENGTH)]
         for copy in copies if copies and all(map(is_replica_tag, copies)) else (ALL_REPLICAS,):
-            found[copy] = PreImage.from_text(stood)
+            found[copy] = PreImage.from_text(pre_image)
     return found
 
 

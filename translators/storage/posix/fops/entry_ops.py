@@ -348,7 +348,9 @@ class EntryFops:
             return None
         refuse_others(expected, gone.gfid if gone else None, moved.gfid if moved else None)
         shown = self.times.shown
-        return self.node.brick.missed.stood(shown(gone.iatt) if gone else None, shown(moved.iatt) if moved else None)
+        return self.node.brick.missed.pre_image_xdata(
+            shown(gone.iatt) if gone else None, shown(moved.iatt) if moved else None
+        )
 
     def _unlist(self, call: Call, loc: Loc) -> Removed:
         """Remove a heal index entry. An object that still has nonzero counters is listed again at its next xattrop."""

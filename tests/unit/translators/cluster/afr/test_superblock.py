@@ -42,7 +42,7 @@ DECODED = Superblock(
     tombstones=superblock.add_tombstones({}, {C: 3}),
     resync=ResyncMarker(("x", "z"), 1234, all_blamed=True),
     last_used_ns=1234,
-    unclean=True,
+    suspect=True,
     history=History(2, 1, (Gfid(A),)),
     scrub_cursor=C,
     leaves={"x": 2, "y": 4},

@@ -68,7 +68,7 @@ class Trace:
                 amounts = struct.unpack(">3i" if len(value) == 12 else ">q", value)  # counters or a generation
                 yield any(amounts) and f"{short(key)}={','.join(map(str, amounts))}"
             for entry in unpack(call.asked(MISSED_KEY)):
-                yield f"[{REPLICA_OF_TAG[entry.copy]}:{entry.name.decode() or '.'}={self._pre_image(entry.stood)}]"
+                yield f"[{REPLICA_OF_TAG[entry.copy]}:{entry.name.decode() or '.'}={self._pre_image(entry.pre_image)}]"
         elif fop.endswith("setxattr"):
             yield from sorted(map(short, args[1]))
         elif fop == "removexattr":

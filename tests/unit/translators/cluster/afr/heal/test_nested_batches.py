@@ -107,7 +107,7 @@ async def test_offline_or_suspect_inner_replica_disables_batches():
             assert not can_batch_heal(bench.top, Run())
         await bench.graph.heard_from_all(30)
         assert can_batch_heal(bench.top, Run())
-        bench.graph.node("pair").unclean.children.add(1)
+        bench.graph.node("pair").suspects.children.add(1)
         assert not can_batch_heal(bench.top, Run())
 
 

@@ -244,7 +244,7 @@ async def check_healed(bench: Bench, *nodes: Afr) -> None:
         report = await node.heal(full=True)
         assert report.clean, report
     assert not any(brick.store.suspect for brick in bench.bricks)
-    assert not nodes[-1].unclean.children
+    assert not nodes[-1].suspects.children
     for brick in (bench.bricks[0], bench.bricks[1]):
         assert brick.image()["/f"].content == b"textmore"
     assert bench.bricks[2].image()["/g"].content == b"textmore"
@@ -257,7 +257,7 @@ async def test_what_a_pair_below_a_unify_has_lost_is_healed_from_beside_the_unif
             lose_power(bench, 0)
         await bench.graph.heard_from_all(5)
         assert [bench.bricks[copy].image()["/f"].content for copy in (0, 1)] == [b"text", b"text"]
-        assert top.unclean.children == {0}
+        assert top.suspects.children == {0}
 
         await check_healed(bench, pair, top)
 
@@ -268,7 +268,7 @@ async def test_a_unify_is_suspect_where_one_of_its_bricks_is(loser: int) -> None
         await add_more(bench)
         lose_power(bench, loser)
         await bench.graph.heard_from_all(5)
-        assert top.unclean.children == {0}
+        assert top.suspects.children == {0}
 
         await check_healed(bench, pair, top)
 
@@ -282,7 +282,7 @@ async def test_a_suspect_below_a_unify_that_is_away_is_not_trusted_with_the_othe
             assert [brick.store.suspect for brick in bench.bricks] == [False, False, True, False, False]
 
         await bench.graph.heard_from_all(5)
-        assert top.unclean.children == {0}
+        assert top.suspects.children == {0}
         with pytest.raises(PermissionError):
             await top.children[0].setxattr(Call(), Loc(ROOT_GFID), {SUSPECT_KEY: TRUSTED})
 

@@ -107,9 +107,9 @@ async def test_a_full_heal_copies_everything_to_a_suspect_and_ends_the_suspicion
         assert bench.images_equal()
         assert not any(bench.marks())
         assert bench.bricks[loser].image()["/d/lost"].content == b"a whole file"
-        generation = afr_of(bench).replicas.generation
+        epoch = afr_of(bench).replicas.epoch
         assert not (await afr_of(bench).heal(full=True)).healed
-        assert afr_of(bench).replicas.generation == generation
+        assert afr_of(bench).replicas.epoch == epoch
 
 
 async def test_the_healer_does_it_by_itself() -> None:
@@ -246,7 +246,7 @@ async def test_what_another_client_has_healed_is_not_copied_once_more() -> None:
     async with mirror_with_suspects(stores, [1]) as (bench, powers):
         powers[1].suspect = False
         assert not (await afr_of(bench).heal(full=True)).healed
-        assert afr_of(bench).unclean.children == set()
+        assert afr_of(bench).suspects.children == set()
 
 
 # --- in trees --------------------------------------------------------------------------------------------------------
@@ -275,12 +275,12 @@ async def test_a_pair_is_suspect_where_a_suspect_was_enough_to_go_on(
 ) -> None:
     """What was acknowledged on that one alone is lost, and nobody in the pair knows of it."""
     async with tree(suspect, quorum_type=quorum) as (_, _, powers, (left, _, top)):
-        assert top.unclean.children == told
+        assert top.suspects.children == told
         assert (await left.heal(full=True)).clean
         assert any(power.suspect for power in powers) is bool(told)
         assert (await top.heal(full=True)).clean
         assert not any(power.suspect for power in powers)
-        assert top.unclean.children == left.unclean.children == set()
+        assert top.suspects.children == left.suspects.children == set()
 
 
 async def test_three_copies_are_suspect_where_those_above_suspicion_and_there_are_too_few() -> None:
@@ -290,23 +290,23 @@ async def test_three_copies_are_suspect_where_those_above_suspicion_and_there_ar
     top = Afr("top", [three, switches[3]], self_heal_daemon=False)
     async with Graph(top) as graph:
         await graph.heard_from_all(5)
-        assert top.unclean.children == set()
+        assert top.suspects.children == set()
         switches[1].turn(False)
         await graph.heard_from_all(5)
-        assert top.unclean.children == {0}
+        assert top.suspects.children == {0}
         switches[1].turn(True)
         await graph.heard_from_all(5)
-        assert top.unclean.children == set()
+        assert top.suspects.children == set()
 
 
 async def test_a_suspect_pair_is_healed_and_trusted_by_the_afr_above() -> None:
     async with tree([0, 1]) as (_, _, powers, (left, right, top)):
-        assert top.unclean.children == {0}
+        assert top.suspects.children == {0}
         assert (await left.heal(full=True)).clean
         assert powers[0].suspect, "the afr above knows a better copy"
         assert (await top.heal(full=True)).clean
         assert not any(power.suspect for power in powers)
-        assert left.unclean.children == top.unclean.children == right.unclean.children == set()
+        assert left.suspects.children == top.suspects.children == right.suspects.children == set()
 
 
 async def test_an_application_cannot_end_a_suspicion() -> None:

@@ -122,7 +122,7 @@ def summary(plan: judge.EntryPlan) -> str:
 APART = {"sources": BOTH}
 IN_DOUBT = {"sources": BOTH, "in_doubt": True, "dirty": BOTH}
 INTERRUPTED = {"has_servers": True, "dirty": frozenset((B,))}
-POWER_LOSS = {"silent": frozenset((B,)), "unclean": frozenset((B,))}
+POWER_LOSS = {"silent": frozenset((B,)), "suspects": frozenset((B,))}
 EMPTIED = {D.gfid: {b"x": {B: was(X)}}}
 """The journal of `D` after the volume has removed `X` from it."""
 

@@ -108,7 +108,7 @@ async def test_what_stood_at_a_name_is_told_with_the_times_that_its_copies_bear_
     removed = await hand.brick.unlink(Call(xdata={PRE_IMAGE_KEY: 1}), Loc(parent=ROOT_GFID, name=b"f"))
 
     assert removed.xdata is not None
-    assert [entry.stood for entry in unpack(removed.xdata[PRE_IMAGE_KEY])] == [PreImage(fd.gfid, 0, T)]
+    assert [entry.pre_image for entry in unpack(removed.xdata[PRE_IMAGE_KEY])] == [PreImage(fd.gfid, 0, T)]
 
 
 async def test_pre_and_post_are_the_times_before_and_after(hand: Hand) -> None:
