@@ -31,6 +31,7 @@ from volgraph.graph.walk import WalkCounter
 
 from .changelog import DEFAULT_DIRTY_KEY, Field, Keys
 from .heal.daemon import HealDaemon
+from .heal.decisions import HealLog
 from .heal.service import HealService, ignore
 from .heal.throttle import Throttle
 from .listing import ListingCache
@@ -110,6 +111,7 @@ class Assembly(ReplicaSet):
         self.monitor = MembershipMonitor(self, self.update_members, self._update_down_reason)
         self.changed = self.monitor.generations.changed
         self.resync_markers = ResyncMarkers(self)
+        self.heal_log = HealLog(self)
         if self.strict_writes:
             self.crawler = StrictHealer(self, mirror=self.strict, probe=self.monitor.probe)
             self.healer = cast(Healer, self.crawler)  # only the default fops call the rest of the protocol
@@ -128,6 +130,7 @@ class Assembly(ReplicaSet):
 
     async def stop(self) -> None:
         self.transactions.stop()
+        self.heal_log.close()
 
     def implementation(self, protocol: type[P]) -> P | None:
         if cast(type, protocol) is Diagnosable and hasattr(self, "indices"):  # `start` has created the components
@@ -380,7 +383,9 @@ class Assembly(ReplicaSet):
         """
         await self.monitor.quiet()
         await self.rest()
-        return await self.crawler.heal_on_request(gfid, full, policy, name, told, pace)
+        report = await self.crawler.heal_on_request(gfid, full, policy, name, told, pace)
+        await self.heal_log.flush()
+        return report
 
     async def pending(self, on: Collection[int] | None = None) -> HealReport:
         """Report the objects that need a heal, without healing them.

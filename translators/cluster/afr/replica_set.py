@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from enum import IntEnum
 from functools import cached_property
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import attrs
 
@@ -26,6 +26,9 @@ from .listing import ListingCache
 from .membership.fencing import Fencing
 from .options import AfrSettings
 from .replicas import Clocks, OutdatedReplicas, Replicas, SuspectReplicas
+
+if TYPE_CHECKING:
+    from .heal.decisions import HealLog
 
 # --- read replica selection -------------------------------------------------------------------------------------------
 
@@ -187,6 +190,7 @@ class ReplicaSet(AfrSettings):
     eager_locks: EagerLocks = attrs.field(init=False, repr=False)
     files: FilesInUse = attrs.field(init=False, repr=False)
     healer: Healer = attrs.field(init=False, repr=False)
+    heal_log: HealLog = attrs.field(init=False, repr=False)
     resync_markers: ResyncState = attrs.field(init=False, repr=False)
     changed: Callable[[], None] = attrs.field(init=False, repr=False)
     """Must be called after each change, to schedule a new generation number."""

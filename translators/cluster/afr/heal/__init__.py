@@ -14,6 +14,7 @@
 - `resync`: the full heal after a power loss, and nested split-brain.
 - `lost_files`: files that a replica has lost with one disk of its pool.
 - `replica_count`: per-file replica counts and arbiters.
+- `decisions`: the log of what heals change, and why.
 - `pending`: the backlog that `status` reports.
 - `history`: the heal history and the scrub cursor.
 - `throttle`: rate limiting, progress and pipelining.
