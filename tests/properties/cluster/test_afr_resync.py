@@ -332,7 +332,7 @@ async def test_a_file_that_was_replaced_during_the_filling_leaves_no_other_versi
         await afr.accept("b1")
         await save(b"early")
         await save(b"second")
-        await afr.crawler.settle(ROOT_GFID, b"file")
+        await afr.repairs.settle(ROOT_GFID, b"file")
         await afr.heal((await bench.find("file")).gfid)
         await save(b"the third")
 

@@ -170,7 +170,7 @@ class Afr(Assembly):
     async def link(self, call: Call, old: Loc, new: Loc) -> Made:
         there = await object_at(self, call, old)
         if not self.wanted_copies.everywhere:
-            await self.healer.want_copies(there.gfid, self.wanted_copies.of(new.name))
+            await self.repairs.want_copies(there.gfid, self.wanted_copies.of(new.name))
         return await self.name_changes.link(call, there, new)
 
     async def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
@@ -190,7 +190,7 @@ class Afr(Assembly):
         if not self.wanted_copies.everywhere and self.wanted_copies.of(new.name) > self.wanted_copies.of(old.name):
             there = (await lookup(self, call.with_xdata(None), Loc(parent=old.parent, name=old.name))).iatt
             if there.is_file:
-                await self.healer.want_copies(there.gfid, self.wanted_copies.of(new.name))
+                await self.repairs.want_copies(there.gfid, self.wanted_copies.of(new.name))
         if _told(call, new):
             await self._protect_versions(new.gfid)
         return await self.name_changes.move(call, old, new, None if call.internal else self._protect_versions)
@@ -203,7 +203,7 @@ class Afr(Assembly):
         - An out-of-band edit on a replica that was offline is saved as a conflict copy first.
         """
         if gfid in self.replicas.unverified:
-            await self.healer.compare(gfid)
+            await self.repairs.compare(gfid)
             await readable_copies(self, self.replicas.own_call(), gfid)
         state = self.replicas.inodes.known(gfid)
         if state is None or state.epoch != self.replicas.epoch or self.replicas.all_good(gfid):
@@ -212,7 +212,7 @@ class Afr(Assembly):
             return
         if not state.readable:
             raise ReplicasDiffer(f"{self.name}: the copies of {gfid.text} are in conflict")
-        await self.healer.keep_edits(gfid)
+        await self.repairs.keep_edits(gfid)
 
     async def _there(self, call: Call, loc: Loc) -> Gfid:
         """Return the gfid at a name, or the null gfid if the lookup fails. Clients of a server send no gfid.
@@ -302,7 +302,7 @@ class Afr(Assembly):
         if slot.missing:
             await self.files.caught_up(fd)
         if self.replicas.unverified and 0 < self.replicas.unverified.get(fd.gfid, 0) <= QUICK_BYTES_MAX:
-            await self.healer.compare(fd.gfid)
+            await self.repairs.compare(fd.gfid)
         if self.may_have_other_clients and not self.strict_reads and not self.transactions.holds_good_copies(fd.gfid):
             self.files.refuse_lost(fd)
             return await read_shared_file(self, call, fd, size, offset, flags)

@@ -46,7 +46,7 @@ from .membership.reconfigure import accept, older_than, require_removable, take_
 from .membership.state import State as MemberState
 from .read.inode_read import settle_inode
 from .reconcile.policy import Policy
-from .replica_set import Healer, ReadChoice, ReplicaSet
+from .replica_set import ReadChoice, ReplicaSet
 from .replicas import Clocks, OfflineLog, OutdatedReplicas, Replicas, SuspectReplicas
 from .scan import JoinedIndices
 from .status import AfrStatus, as_text
@@ -113,10 +113,9 @@ class Assembly(ReplicaSet):
         self.resync_markers = ResyncMarkers(self)
         self.heal_log = HealLog(self)
         if self.strict_writes:
-            self.crawler = StrictHealer(self, mirror=self.strict, probe=self.monitor.probe)
-            self.healer = cast(Healer, self.crawler)  # only the default fops call the rest of the protocol
+            self.healer = self.crawler = StrictHealer(self, mirror=self.strict, probe=self.monitor.probe)
         else:
-            self.healer = self.crawler = HealDaemon(self)
+            self.repairs = self.healer = self.crawler = HealDaemon(self)
         self.indices = JoinedIndices(self)
         if self.name in [node.name for node in children_first(self)[:-1] if isinstance(node, ReplicaSet)]:
             raise fail(errno.EINVAL, f"{self.name}: an afr below it has the same name and would share its locks")

@@ -507,7 +507,7 @@ def test_a_file_that_was_saved_anew_is_examined_while_its_comparison_waits(a: Pa
     os.utime(b / "x", (time.time() + 60,) * 2)
     with open_disk_mirror(a, b) as vol:
         (afr,) = vol.graph.find(Afr)
-        vol._portal.call(afr.crawler.settle, ROOT_GFID, b"")
+        vol._portal.call(afr.repairs.settle, ROOT_GFID, b"")
         with pytest.raises(OSError, match="Input/output error"):
             vol.rename("/other", "/x")
     assert (files(a)["x"], files(b)["x"]) == (b"old", b"new")

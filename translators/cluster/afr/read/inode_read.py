@@ -41,7 +41,7 @@ async def settle_inode(afr: ReplicaSet, gfid: Gfid) -> None:
             raise
         return  # an open file without a name cannot be healed
     if kinds := inspection.unsettled(quorum):
-        await afr.healer.heal_now(gfid, kinds)
+        await afr.repairs.heal_now(gfid, kinds)
     afr.replicas.inodes[gfid].settled_at = moment
 
 
@@ -140,7 +140,7 @@ async def quorum_attributes(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int
         if good := _agreed(afr, call, inspection):
             return {child: inspection.copies[child].iatt for child in good}
         if heals_left:
-            await afr.healer.heal_now(gfid)
+            await afr.repairs.heal_now(gfid)
     raise _no_quorum(afr, gfid)
 
 
@@ -220,7 +220,7 @@ async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Tra
         if error.errno in REQUEST_ERRNOS:
             raise
         if error.errno in DAMAGED and isinstance(target, Fd) and not target.is_dir:
-            afr.healer.compare_soon(target.gfid)
+            afr.repairs.compare_soon(target.gfid)
         last = error
     finally:
         under_way[first] -= 1

@@ -146,7 +146,7 @@ async def assign_gfid(
     elif refusing and found and found[0].is_dir and not call.internal:
         await _settle_successor(afr, loc, found[0], refusing[0])
     elif len(found) > 1 and found[0].is_file:
-        await afr.healer.examine(found[0].gfid)
+        await afr.repairs.examine(found[0].gfid)
 
 
 async def _settle_backup(afr: ReplicaSet, loc: Loc, file: Iatt, child: int) -> None:
@@ -156,10 +156,10 @@ async def _settle_backup(afr: ReplicaSet, loc: Loc, file: Iatt, child: int) -> N
     is large, since that takes a separate heal.
     """
     if file.size <= QUICK_BYTES_MAX:
-        await afr.healer.settle(loc.parent, b"")
+        await afr.repairs.settle(loc.parent, b"")
     if await _still_lacks_gfid(afr, loc, child):
         raise ReplicasDiffer(f"{afr.name}: the file was replaced out of band; run volgraph scrub")
-    await afr.healer.examine(file.gfid)
+    await afr.repairs.examine(file.gfid)
 
 
 async def _settle_successor(afr: ReplicaSet, loc: Loc, directory: Iatt, child: int) -> None:
@@ -168,7 +168,7 @@ async def _settle_successor(afr: ReplicaSet, loc: Loc, directory: Iatt, child: i
     If the name still led to the directory, a caller would remove or overwrite the moved files. Raises EIO if this
     cannot be settled now.
     """
-    await afr.healer.settle_location(loc.parent, directory.gfid)
+    await afr.repairs.settle_location(loc.parent, directory.gfid)
     if await _still_lacks_gfid(afr, loc, child):
         raise ReplicasDiffer(f"{afr.name}: the directory was replaced out of band; run volgraph scrub")
 
@@ -393,7 +393,7 @@ async def lookup(
     if not afr.replicas.quorum.met(afr.replicas.up):
         raise fail(errno.ENOTCONN, f"{afr.name}: quorum is not met")
     if not settled and may_differ_on_absent_server(afr, loc.parent) and await is_abandoned(afr, loc.parent):
-        await afr.healer.settle_in_doubt((loc.parent,), waits=False)
+        await afr.repairs.settle_in_doubt((loc.parent,), waits=False)
     epoch, moment = afr.replicas.epoch, afr.replicas.moment
     asked = call.xdata
     if asked and "gfid-req" in asked:
@@ -407,12 +407,12 @@ async def lookup(
     if (absence := fast_enoent(outcomes, voters)) is not None:
         raise absence
     if loc.named and not settled and not way and await _was_moved_out_with_parent(afr, call, loc, outcomes):
-        await afr.healer.settle_ancestors(loc.parent)
+        await afr.repairs.settle_ancestors(loc.parent)
         epoch, moment = afr.replicas.epoch, afr.replicas.moment
         outcomes = await look(afr, call, loc, asked)
     replies = await _ask_again(afr, call, loc, asked, Replies(epoch, moment, outcomes), voters, bool(way))
     if replies.differ_under_lock and not settled and (await inspect(afr, call, loc.parent)).may_change:
-        await afr.healer.settle_in_doubt((loc.parent,))
+        await afr.repairs.settle_in_doubt((loc.parent,))
         return await lookup(afr, call, loc, settled=True, way=way)
     try:
         holders = await _holders(afr, call, loc, replies.outcomes, voters, settled)
@@ -439,7 +439,7 @@ async def lookup_settled(afr: ReplicaSet, call: Call, loc: Loc) -> LookedUp:
     reply = await lookup(afr, call, loc)
     gfid = reply.iatt.gfid
     if await _has_unknown_outcome(afr, gfid, kinds):
-        await afr.healer.heal_now(gfid)
+        await afr.repairs.heal_now(gfid)
         if await _has_unknown_outcome(afr, gfid, kinds):
             raise fail(errno.EBUSY, f"the replicas of {afr.name} must be healed first")
         reply = await lookup(afr, call, loc)
@@ -489,8 +489,8 @@ async def _holders(
             if settled:
                 raise ReplicasDiffer(f"{afr.name}: {loc.name!r} must be healed first")
             if lacks_parent:
-                await afr.healer.settle_ancestors(loc.parent)
-            await afr.healer.settle(loc.parent, loc.name)
+                await afr.repairs.settle_ancestors(loc.parent)
+            await afr.repairs.settle(loc.parent, loc.name)
             return None
         versions = selection.versions
         if versions and not directory.sources <= versions.keys():
@@ -508,9 +508,9 @@ async def _holders(
     difference = conflict(versions.values())
     if loc.named and not settled and (moved or difference or (versions and not afr.replicas.quorum.met(versions))):
         if moved and moved.is_dir:
-            await afr.healer.settle_location(loc.parent, moved.gfid)
+            await afr.repairs.settle_location(loc.parent, moved.gfid)
             return None
-        if await afr.healer.settle(loc.parent, loc.name) or moved or difference:  # another heal may have been first
+        if await afr.repairs.settle(loc.parent, loc.name) or moved or difference:  # another heal may have been first
             return None
     if difference:
         raise ReplicasDiffer(f"{afr.name}: {difference}")
@@ -569,7 +569,7 @@ async def _reply(
     inspection = inspection_of(afr, gfid, replies.epoch, replies.moment, same_object)
     inspection.stale_links = await stale_links(afr, gfid, same_object)
     afr.replicas.inodes[gfid].learn(inspection)
-    if loc.named and not settled and _may_be_edited(afr, gfid, inspection) and await afr.healer.examine(gfid):
+    if loc.named and not settled and _may_be_edited(afr, gfid, inspection) and await afr.repairs.examine(gfid):
         return await lookup(afr, call, loc, settled=True)  # the edit is journaled now
     if afr.strict_reads and not call.internal and may_be_undone(afr, inspection):
         certain = await _quorum_reply(afr, call, outcomes, inspection, gfid)

@@ -132,10 +132,6 @@ class StrictHealer(HealService):
         """No caller has to wait, since the first access to a dirty object recovers it."""
         self.wake()
 
-    async def compare(self, gfid: Gfid) -> None:
-        """Scrub one object for a waiting caller. Unlike the operator's heal, this waits for no other object's hold."""
-        await self.heal(gfid, True)
-
     async def heal(self, gfid: Gfid | None, full: bool, *, pace: Throttle | None = None) -> HealReport:
         return await self.heal_on_request(gfid, full, None, b"", ignore, pace)
 

@@ -244,7 +244,7 @@ class Reader:
             named, outcomes = decided or await self._read_entry(asking, entry)
             if decided is None and disputes < 2 and await self._is_disputed(entry, outcomes):
                 if (disputes := disputes + 1) == 2:  # the first time, a change may have been in flight
-                    await afr.healer.compare(entry.parent)
+                    await afr.healer.heal(entry.parent, True)
                 continue
             if named.errno == errno.ENODATA:  # it was added out of band, and is not part of the volume
                 raise fail(errno.ENOENT, loc.name)

@@ -470,7 +470,7 @@ class EntryWriter:
         if holders := [child for child, outcome in outcomes.items() if outcome.ok and child not in stale]:
             missed = await pre_images_at(afr, replicas.own_call(), loc.parent, loc.name, stale)
             if any(missed.get(child, LACKED) != LACKED for child in holders):
-                await afr.healer.settle_ancestors(loc.parent)
+                await afr.repairs.settle_ancestors(loc.parent)
                 await self._settle([loc])
 
     async def _empty_directory(self, call: Call, gfid: Gfid) -> None:
@@ -480,8 +480,8 @@ class EntryWriter:
             good = (await inspect(afr, call, gfid)).readable
             journal = await merged_journal(afr, replicas.own_call(), gfid, replicas.last_stale(gfid))
             if any(missed.get(child, LACKED) != LACKED for missed in journal.values() for child in good):
-                await afr.healer.settle_ancestors(gfid)
-                await afr.healer.settle(gfid, b"")
+                await afr.repairs.settle_ancestors(gfid)
+                await afr.repairs.settle(gfid, b"")
 
     async def _change(
         self,
@@ -546,7 +546,7 @@ class EntryWriter:
         for gfid in directories if len(directories) > 1 else ():
             one, other = [await readable_for(afr, call, Loc(each)) for each in directories]
             if one and other and one.isdisjoint(other):
-                await afr.healer.heal_now(gfid)
+                await afr.repairs.heal_now(gfid)
 
     async def _settle(self, touched: Sequence[Loc]) -> bool:
         """Heal the touched names on which the replicas disagree. Return whether anything was healed.
@@ -560,7 +560,7 @@ class EntryWriter:
             if disagree(outcomes):
                 # A directory has only one location, so its other name must be healed with it.
                 is_dir = any(each.value is not None and each.value.iatt.is_dir for each in outcomes.values())
-                healed |= await self._afr.healer.settle(loc.parent, b"" if is_dir else loc.name, frees=True)
+                healed |= await self._afr.repairs.settle(loc.parent, b"" if is_dir else loc.name, frees=True)
         return healed
 
     async def _change_unshared(
@@ -591,7 +591,7 @@ class EntryWriter:
             transaction.live -= without
             with suppress(InDoubt):
                 return await run_single_change(NameChange(transaction, *how))
-        await self._afr.healer.settle_in_doubt(directories)
+        await self._afr.repairs.settle_in_doubt(directories)
         return await self._change_unshared(call, touched, emptied, how, without, settled=True)
 
     async def move(

@@ -241,7 +241,7 @@ class DataWriter:
                 f"{self._afr.name}: this file was renamed out of band on one replica; run volgraph heal first"
             )
         if target.gfid in self._afr.replicas.unverified:
-            await self._afr.healer.compare(target.gfid)
+            await self._afr.repairs.compare(target.gfid)
         return await _settling(self._afr, target.gfid, partial(self._join_or_begin, call, target, span))
 
     async def _join_or_begin(self, call: Call, target: Loc | Fd, span: Span, settled: bool) -> OpenTransaction:

@@ -361,7 +361,7 @@ async def test_a_write_to_a_file_that_a_heal_has_just_made_goes_to_no_stand_in()
     async with mirror(3, replicate="*:2") as bench:
         with bench.without(1):
             await bench.write("x.txt", b"hello")
-        await afr_of(bench).crawler.settle(ROOT_GFID, b"x.txt")
+        await afr_of(bench).repairs.settle(ROOT_GFID, b"x.txt")
         assert sizes(bench, "x.txt") == [5, 0, 0]
 
         await bench.write("x.txt", b"hello again")

@@ -257,7 +257,7 @@ async def test_a_lookup_settles_a_moved_directory_although_a_replica_returns_mea
             await bench.rename("from/old", "to/new")
         bench.switches[2].turn(False)
         gate = Gate(bench.switches[0], "entrylk")
-        async with gate.holding(afr_of(bench).healer.settle_location, to, moved):
+        async with gate.holding(afr_of(bench).repairs.settle_location, to, moved):
             bench.switches[2].turn(True)
             gate.open()
 
