@@ -6,13 +6,13 @@ In reading order:
     types, replies, errors      the arguments, results and errors of fops
     options                     option declarations and value types
     fanout                      one fop on several children; compound requests
-    helpers                     complete reads, writes and listings; inode contexts; invalidation; clock skew
+    helpers                     complete I/O and listings; attribute copies; inode contexts; invalidation; clock skew
     sparse                      copies that keep holes
     running                     changes in progress, which locks must outlast
     features, xdata             optional fast paths; the table of xdata keys
     admin, status, healing      the protocols of the control plane; problems and heal reports as data
     following                   the lag of an off-site copy; restore requests and reports
-    walk                        reading the replicas below a node directly
+    walk                        tree walks; reading the replicas below a node directly
     registry, link, graph       type names; from a spec to nodes; the lifecycle
     class_checks, reply_checks  diagnostics for plugin authors
     render, redaction           diagrams; hiding secrets

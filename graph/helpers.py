@@ -1,4 +1,4 @@
-"""Helpers for translators and clients: complete I/O, inode contexts, invalidation and clock skew.
+"""Helpers for translators and clients: complete I/O, attribute copies, inode contexts, invalidation and clock skew.
 
 One `readv`, `writev` or `readdir` may do only part of the work. `read_in_full`, `write_in_full` and `entries_of` repeat
 the call until it is complete.
@@ -7,9 +7,10 @@ the call until it is complete.
 from __future__ import annotations
 
 import errno
+import stat
 import struct
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Generic, TypeVar
 
@@ -21,7 +22,7 @@ from .replies import Entry, Written
 from .runtime.futures import ReadyReply, ReplyFuture
 from .runtime.tasks import checkpoint
 from .translator import ChangesWanted, ObjectsChanged, Translator
-from .types import NULL_GFID, ROOT_LOC, Buffer, Call, Fd, Gfid, Loc, NewAttributes
+from .types import NULL_GFID, ROOT_LOC, Buffer, Call, Fd, Gfid, Iatt, Loc, NewAttributes
 from .xdata import CLOCKS_KEY, MISSED_KEY
 
 
@@ -89,6 +90,52 @@ async def entries_of(
             offset = reply.entries[-1].offset
     finally:
         child.release(fd)
+
+
+# --- attribute copies -------------------------------------------------------------------------------------------------
+
+CAPABILITY = "security.capability"
+"""The xattr that holds file capabilities. Every write and every change of owner removes it."""
+
+
+def attributes_to_copy(iatt: Iatt, times: bool = True) -> NewAttributes:
+    """Return the owner, mode and optionally the times of an object, for `copy_attributes`. A symlink has no mode."""
+    new = NewAttributes(None if iatt.is_symlink else stat.S_IMODE(iatt.mode), iatt.uid, iatt.gid)
+    if times:
+        new.atime_ns, new.mtime_ns = iatt.atime_ns, iatt.mtime_ns
+    return new
+
+
+async def copy_attributes(
+    node: Translator,
+    call: Call,
+    loc: Loc,
+    new: NewAttributes,
+    xattrs: Mapping[str, bytes],
+    present: Mapping[str, bytes] | None = None,
+    *,
+    setattr_call: Call | None = None,
+) -> None:
+    """Give an object the attributes `new`, and `xattrs` in place of those `present`. Its other xattrs stay.
+
+    Call this after the last write. No step undoes an earlier one:
+
+    1. The xattrs, because an ACL changes the mode, and a read-only mode would forbid setting them.
+    2. Owner, mode and times in one `setattr`, which keeps the set-id bits. It uses `setattr_call`, if given.
+    3. File capabilities, because a change of owner removes them.
+
+    The first error is raised. Until step 2, a new ACL applies to the old owner and group. If they could reach the
+    object, or if a refused owner is to be tolerated, set the owner beforehand and omit it from `new`.
+    """
+    present = present or {}
+    for name in sorted(present.keys() - xattrs.keys()):
+        await node.removexattr(call, loc, name)
+    if changed := {name: value for name, value in xattrs.items() if name != CAPABILITY and present.get(name) != value}:
+        await node.setxattr(call, loc, changed)
+    if new != NewAttributes():
+        await node.setattr(setattr_call or call, loc, new)
+    if CAPABILITY in xattrs:
+        await node.setxattr(call, loc, {CAPABILITY: xattrs[CAPABILITY]})
 
 
 # --- inode contexts ---------------------------------------------------------------------------------------------------

@@ -1,8 +1,4 @@
-"""Walks that read each replica below a node directly, and the progress count of all walks.
-
-These walks serve reports, and skip whatever cannot be read. A lookup through the volume would record what it finds, and
-fails where replicas have different objects under one name.
-"""
+"""Tree walks: over one node, over each replica below a node, and the progress count of all walks."""
 
 from __future__ import annotations
 
@@ -11,9 +7,12 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
+from ._attrs import define, field
+from .features import LISTING_BYTES
 from .graph import copies_below
 from .healing import HealReport, NamedPath
 from .helpers import entries_of
+from .replies import Entry
 from .runtime.tasks import checkpoint
 from .translator import State, Translator
 from .types import ROOT_GFID, Call, Gfid, Iatt, Loc
@@ -56,7 +55,84 @@ def count_entries(count: int = 1) -> None:
         add(count)
 
 
-# --- walks ------------------------------------------------------------------------------------------------------------
+# --- one node ---------------------------------------------------------------------------------------------------------
+
+
+@define(eq=False)
+class Directory:
+    """A directory that a `TreeWalker` has listed."""
+
+    gfid: Gfid
+    path: bytes
+    """Relative to the top of the walk, with a leading slash."""
+    entries: list[Entry] = field(factory=list)
+    subdirectories: dict[bytes, Gfid] = field(factory=dict)
+    """Where the walk descends next, by name. As with `os.walk`, the caller may remove and add items.
+
+    An entry that the node lists without attributes is not included.
+    """
+
+    def loc_of(self, name: bytes) -> Loc:
+        """Return the loc of an entry."""
+        return Loc(parent=self.gfid, name=name)
+
+    def path_of(self, name: bytes) -> bytes:
+        """Return the path of an entry."""
+        return os.path.join(self.path, name)
+
+
+class TreeWalker:
+    """An async iterator over each `Directory` of a node from `top`, depth first and parents first.
+
+    The error of a listing is raised, or passed to `on_error`. If that returns, the directory is yielded with the
+    entries read so far. Other tasks run before each page of a listing. No fd stays open between directories, so the
+    caller may abandon the walk.
+    """
+
+    def __init__(
+        self,
+        node: Translator,
+        call: Call,
+        top: Gfid = ROOT_GFID,
+        *,
+        on_error: Callable[[Directory, OSError], object] | None = None,
+        page_bytes: int = LISTING_BYTES,
+    ) -> None:
+        self._node, self._call, self._on_error, self._page_bytes = node, call, on_error, page_bytes
+        self._waiting = [Directory(top, b"/")]
+        self._last: Directory | None = None
+
+    def __aiter__(self) -> TreeWalker:
+        return self
+
+    async def __anext__(self) -> Directory:
+        parent, self._last = self._last, None
+        if parent is not None:
+            self._waiting += [Directory(gfid, parent.path_of(name)) for name, gfid in parent.subdirectories.items()]
+        if not self._waiting:
+            raise StopAsyncIteration
+        directory = self._waiting.pop()
+        try:
+            await entries_of(self._node, self._call, directory.gfid, True, directory.entries, self._page_bytes)
+        except OSError as error:
+            if self._on_error is None:
+                raise
+            self._on_error(directory, error)
+        for entry in directory.entries:
+            if entry.iatt is not None and entry.iatt.is_dir:
+                directory.subdirectories[entry.name] = entry.iatt.gfid
+        self._last = directory
+        return directory
+
+
+def skip_unreadable(directory: Directory, error: OSError) -> None:
+    """An `on_error` for `TreeWalker` that treats a directory as empty if it cannot be listed completely."""
+    directory.entries.clear()
+
+
+# --- the replicas below a node ----------------------------------------------------------------------------------------
+# These walks serve reports, and skip whatever cannot be read. A lookup through the volume would record what it finds,
+# and fails where replicas have different objects under one name.
 
 
 async def listing(node: Translator, call: Call, directory: Gfid) -> dict[bytes, Iatt]:

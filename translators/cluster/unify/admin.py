@@ -9,7 +9,7 @@ from functools import partial
 
 import attrs
 
-from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, State, Translator, children_first
+from volgraph.graph import Call, Gfid, Loc, State, Translator, children_first
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import (
     Checkable,
@@ -25,11 +25,10 @@ from volgraph.graph.admin import (
     members_of,
 )
 from volgraph.graph.healing import HealReport, HealRequest
-from volgraph.graph.helpers import entries_of
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import Code, Impact, Problem, Remedy, cause_of, remedies_of
 from volgraph.graph.status.diagnosis import causes, diagnose
-from volgraph.graph.walk import count_entries
+from volgraph.graph.walk import TreeWalker, count_entries, skip_unreadable
 
 from . import membership, problems
 from .backlog import is_at
@@ -181,18 +180,18 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         A lookup creates the directories that a child lacks, and recovers interrupted operations. Below a mirror it is
         an internal one, as the mirror's would be, so that it adopts nothing.
         """
-        unify, todo = self._members.unify, [ROOT_GFID]
+        unify = self._members.unify
         call = self._members.own_call() if any(mirrors_above(unify)) else Call()
-        while todo:
-            directory = todo.pop()
-            with suppress(OSError):
-                for entry in await entries_of(unify, call, directory, attributes=True, page_bytes=PAGE_BYTES):
-                    count_entries()
-                    await checkpoint()
-                    if entry.iatt is None or entry.iatt.is_dir:
-                        with suppress(OSError):
-                            iatt = (await unify.lookup(call, Loc(parent=directory, name=entry.name))).iatt
-                            todo += [iatt.gfid] if iatt.is_dir else []
+        async for directory in TreeWalker(unify, call, on_error=skip_unreadable, page_bytes=PAGE_BYTES):
+            directory.subdirectories.clear()  # the lookups decide
+            for entry in directory.entries:
+                count_entries()
+                await checkpoint()
+                if entry.iatt is None or entry.iatt.is_dir:
+                    with suppress(OSError):
+                        iatt = (await unify.lookup(call, directory.loc_of(entry.name))).iatt
+                        if iatt.is_dir:
+                            directory.subdirectories[entry.name] = iatt.gfid
 
     # --- Checkable ----------------------------------------------------------------------------------------------------
 

@@ -15,10 +15,10 @@ from typing import TypeVar
 import anyio
 import anyio.lowlevel
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Fd, Gfid, Iatt, Loc, Translator
+from volgraph.graph import ROOT_LOC, Fd, Gfid, Iatt, Loc, Translator
 from volgraph.graph._attrs import define, field
-from volgraph.graph.helpers import entries_of
 from volgraph.graph.logs import get_logger
+from volgraph.graph.walk import Directory, TreeWalker
 
 from .attrs import ABSENT
 from .backlog import is_at
@@ -129,17 +129,15 @@ class Overflow:
         created = members.inodes[gfid].created_at
         if count == 1 and created is not None and await is_at(members, members.namespace, gfid, created):
             return [created]
-        names, todo = list[Loc](), [ROOT_GFID]
-        while todo and len(names) < count:
-            directory = todo.pop()
-            try:
-                entries = await entries_of(members.namespace, members.own_call(), directory, attributes=True)
-            except OSError as error:
-                if error.errno not in ABSENT:
-                    raise
-                continue
-            todo += [each.iatt.gfid for each in entries if each.iatt is not None and each.iatt.is_dir]
-            names += [Loc(parent=directory, name=each.name) for each in entries if each.gfid == gfid]
+
+        def skip_removed(directory: Directory, error: OSError) -> None:
+            if error.errno not in ABSENT:
+                raise error
+            directory.entries.clear()
+
+        names, walker = list[Loc](), TreeWalker(members.namespace, members.own_call(), on_error=skip_removed)
+        while len(names) < count and (directory := await anext(walker, None)):
+            names += [directory.loc_of(each.name) for each in directory.entries if each.gfid == gfid]
         if not names:
             raise CannotMigrate("it was renamed or removed meanwhile")
         return names

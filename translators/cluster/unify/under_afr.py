@@ -35,7 +35,7 @@ from volgraph.graph import (
     fail,
     fan_out,
 )
-from volgraph.graph.helpers import entries_of
+from volgraph.graph.walk import TreeWalker
 from volgraph.graph.xdata import LOST_KEY, MISSED_KEY, PRE_IMAGE_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import Remembered, UnreachableFile, first_error
 from volgraph.translators.common.missed_changes import object_of, pack, unpack
@@ -137,13 +137,13 @@ async def has_remote_mirror(members: Members) -> bool:
 
 async def clear_foreign_blame(members: Members, disk: Translator) -> None:
     """Like `Replicating.clear_blame`, for mirrors whose keys are unknown. Arbiter markers and other flags stay."""
-    call, todo = members.own_call(), [ROOT_GFID]
-    while todo:
-        for iatt in filter(None, (entry.iatt for entry in await entries_of(disk, call, todo.pop(), attributes=True))):
+    call = members.own_call()
+    async for directory in TreeWalker(disk, call):
+        for iatt in filter(None, (entry.iatt for entry in directory.entries)):
             await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
             if iatt.is_dir:
-                todo.append(iatt.gfid)
-            elif undo := _negated_blame((await disk.getxattr(call, Loc(iatt.gfid), None)).values):
+                continue
+            if undo := _negated_blame((await disk.getxattr(call, Loc(iatt.gfid), None)).values):
                 await disk.xattrop(call, Loc(iatt.gfid), XattropKind.ADD_ARRAY, undo)
 
 

@@ -49,6 +49,7 @@ from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import find_all
 from volgraph.graph.features import InlineFile, features_of
 from volgraph.graph.fops import Stamp, stamped
+from volgraph.graph.helpers import CAPABILITY
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENT_KEY, MISSED_KEY, XATTR_BARRIER_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
@@ -76,7 +77,6 @@ from ..quorum import Copy, conflict, later_than_accusers
 from ..reconcile.inode import may_hide_an_edit
 from ..replica_set import ReplicaSet
 from .compare import xattrs_to_share
-from .conflict_copies import CAPABILITY
 from .context import HealContext, HealedFile, Run, lacking
 from .data import PROGRAM_BITS, wrote_all
 from .renames import name_it_lacks

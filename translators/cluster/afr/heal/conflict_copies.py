@@ -16,7 +16,8 @@ import time
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 
-from volgraph.graph import ROOT_LOC, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, fail
+from volgraph.graph import ROOT_LOC, Fd, Gfid, Iatt, Loc, Translator, fail
+from volgraph.graph.helpers import attributes_to_copy, copy_attributes
 from volgraph.graph.sparse import copy_sparse
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, is_conflict_copy, version_of
 from volgraph.translators.common.missed_changes import LACKED
@@ -121,9 +122,6 @@ async def _count_on(afr: ReplicaSet, child: Translator, place: ConflictCopy) -> 
 
 # --- saving conflict copies -------------------------------------------------------------------------------------------
 
-CAPABILITY = "security.capability"
-"""The xattr that holds file capabilities. Every write and every change of owner removes it."""
-
 
 async def set_attributes(
     healing: HealContext,
@@ -134,21 +132,9 @@ async def set_attributes(
     present: Mapping[str, bytes],
     with_times: bool = True,
 ) -> None:
-    """Give an object on one replica the owner, mode and times of `iatt`, and the xattrs `wanted` in place of `present`.
-
-    The capabilities come last, because a change of owner removes them.
-    """
-    node, call = healing.child(child), healing.call
-    for name in sorted(present.keys() - wanted.keys()):
-        await node.removexattr(call, loc, name)
-    if changed := {name: value for name, value in wanted.items() if name != CAPABILITY and present.get(name) != value}:
-        await node.setxattr(call, loc, changed)
-    new = NewAttributes(None if iatt.is_symlink else stat.S_IMODE(iatt.mode), iatt.uid, iatt.gid)
-    if with_times:
-        new.atime_ns, new.mtime_ns = iatt.atime_ns, iatt.mtime_ns
-    await node.setattr(healing.dated(iatt), loc, new)
-    if CAPABILITY in wanted:
-        await node.setxattr(call, loc, {CAPABILITY: wanted[CAPABILITY]})
+    """Give a replica's object the owner, mode and times of `iatt`, and the xattrs `wanted` in place of `present`."""
+    node, new = healing.child(child), attributes_to_copy(iatt, with_times)
+    await copy_attributes(node, healing.call, loc, new, wanted, present, setattr_call=healing.dated(iatt))
 
 
 async def save_entry_as_conflict(healing: HealContext, child: int, name: bytes) -> bytes:

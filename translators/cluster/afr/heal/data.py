@@ -35,6 +35,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
+from volgraph.graph.helpers import CAPABILITY
 from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint, has_event_loop
@@ -73,7 +74,7 @@ from .compare import (
     targets,
     xattrs_to_share,
 )
-from .conflict_copies import CANNOT_BE_KEPT, CAPABILITY, has_more_blocks, save_data_as_conflict, set_attributes
+from .conflict_copies import CANNOT_BE_KEPT, has_more_blocks, save_data_as_conflict, set_attributes
 from .context import HealBlocked, HealContext, HealDeferred
 from .renames import require_same_name
 

@@ -35,6 +35,7 @@ from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, CONCURRENCY, Bud
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.sparse import PIECE_BYTES
 from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.graph.walk import Directory, TreeWalker
 
 from .. import dir_heal
 from ..attrs import ABSENT, NO_SPACE, merged
@@ -219,22 +220,21 @@ class Rescue:
 
     async def _names_on(self, node: Translator) -> list[tuple[Loc, bytes, Iatt | None]]:
         """Return the loc, path and attributes of every entry on a node, with directories before their contents."""
-        names, todo = list[tuple[Loc, bytes, Iatt | None]](), [(ROOT_GFID, b"")]
-        while todo:
-            directory, above = todo.pop()
-            entries = list[Entry]()
-            try:
-                await entries_of(node, self.members.own_call(), directory, attributes=True, into=entries)
-            except OSError as error:
-                if node is self._disk:
-                    self._left[directory] = Unmoved(above or b"/", NOT_READ)
-                elif error.errno not in ABSENT:
-                    raise
-            for entry in entries:
-                loc, path, iatt = Loc(parent=directory, name=entry.name), above + b"/" + entry.name, entry.iatt
-                if not (is_hidden(loc) or loc == STAGING or (iatt is None and is_lost_and_found(loc))):
-                    names.append((loc, path, iatt))
-                    todo += [(iatt.gfid, path)] if iatt is not None and iatt.is_dir else []
+
+        def on_error(directory: Directory, error: OSError) -> None:
+            if node is self._disk:
+                self._left[directory.gfid] = Unmoved(directory.path, NOT_READ)
+            elif error.errno not in ABSENT:
+                raise error
+
+        names = list[tuple[Loc, bytes, Iatt | None]]()
+        async for directory in TreeWalker(node, self.members.own_call(), on_error=on_error):
+            for entry in directory.entries:
+                loc = directory.loc_of(entry.name)
+                if is_hidden(loc) or loc == STAGING or (entry.iatt is None and is_lost_and_found(loc)):
+                    directory.subdirectories.pop(entry.name, None)
+                else:
+                    names.append((loc, directory.path_of(entry.name), entry.iatt))
         return names
 
     async def _found(self, gfid: Gfid, path: bytes) -> Found | None:
