@@ -17,20 +17,18 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 
-from anyio.lowlevel import checkpoint
-
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, children_first, fan_out
+from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, children_first, fan_out
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Checkable, Finding, find_all
 from volgraph.graph.logs import get_logger
 from volgraph.graph.status import SPEC, Remedy, one_line, refusal, remedies_of
+from volgraph.graph.walk import TreeWalker, skip_unreadable
 from volgraph.graph.xdata import LOST_KEY
 from volgraph.translators.common.cluster import fetch_remembered, may_have_served_pool
 from volgraph.translators.common.missed_changes import LACKED, PreImage, ours
 
 from ..changelog import CONTENTS, Kind, packed
 from ..journal import pre_images_at
-from ..listing import entries_of
 from ..locks.held import held
 from ..locks.internal import EntryLock
 from ..quorum import Copy, file_arbiters
@@ -62,22 +60,23 @@ async def reports_loss(afr: ReplicaSet, child: Translator, loc: Loc) -> bool:
 async def _lost_files(afr: ReplicaSet, child: Translator) -> dict[Gfid, list[LostEntry]]:
     """Return the lost files of a replica, each with all its entries."""
     call, found = afr.replicas.own_call(), dict[Gfid, list[LostEntry]]()
-    directories = [(ROOT_GFID, b"/")] if await reports_loss(afr, child, ROOT_LOC) else []
-    while directories:
-        await checkpoint()
-        directory, above = directories.pop()
+    if not await reports_loss(afr, child, ROOT_LOC):
+        return found
+    async for directory in TreeWalker(child, call, on_error=skip_unreadable):
+        directory.subdirectories.clear()  # the lookups decide
         with suppress(OSError):  # the heal of the directory reports this
-            for entry in await entries_of(child, call, directory, attributes=True):
+            for entry in directory.entries:
                 if entry.iatt is not None and not entry.iatt.is_dir:
                     continue
-                loc, path = Loc(parent=directory, name=entry.name), os.path.join(above, entry.name)
+                loc, path = directory.loc_of(entry.name), directory.path_of(entry.name)
                 try:
                     iatt = (await child.lookup(call, loc)).iatt  # also creates a directory on the new disk
                 except OSError as error:
                     if error.errno == errno.EIO and (gfid := await _lost_gfid(afr, child, loc)):
                         found.setdefault(gfid, []).append(LostEntry(loc, path))
                 else:
-                    directories += [(iatt.gfid, path)] if iatt.is_dir else []
+                    if iatt.is_dir:
+                        directory.subdirectories[entry.name] = iatt.gfid
     return found
 
 
