@@ -32,27 +32,27 @@ def exists(link: str, page: Path) -> bool:
 
 
 @each_page
-def test_every_link_leads_to_a_file_and_a_heading(page: Path) -> None:
+def test_doc_links_resolve_to_existing_files_and_headings(page: Path) -> None:
     links = re.findall(r"\]\(([^)\s]+)\)", prose_of(page))
 
     assert [link for link in links if "://" not in link and not exists(link, page)] == []
 
 
 @each_page
-def test_every_path_in_the_text_exists(page: Path) -> None:
-    folders = "|".join(("benchmarks", "docs", "examples", "tests", *SOURCE))
-    named = re.findall(rf"`((?:{folders})/[\w/*.-]*)`", page.read_text())
+def test_repository_paths_mentioned_in_docs_exist(page: Path) -> None:
+    directories = "|".join(("benchmarks", "docs", "examples", "tests", *SOURCE))
+    named = re.findall(rf"`((?:{directories})/[\w/*.-]*)`", page.read_text())
 
     assert [path for path in named if not any(ROOT.glob(path))] == []
 
 
-def test_the_navigation_lists_every_page_once() -> None:
+def test_site_navigation_lists_every_page_once() -> None:
     listed = re.findall(r"^ +- (?:.+: )?(?!repository/)(\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
 
     assert Counter(listed) == Counter(str(page.relative_to(ROOT / "docs")) for page in MANUAL)
 
 
-def test_every_page_that_the_code_names_exists() -> None:
+def test_doc_pages_mentioned_in_code_exist() -> None:
     files = [file for top in (*SOURCE, "tests", "benchmarks") for file in (ROOT / top).rglob("*.py")]
     files += [file for file in (ROOT / "examples").rglob("*") if file.suffix in (".py", ".vol", ".sh", ".service")]
     named = {(page, file.name) for file in files for page in re.findall(r"\bdocs/[\w/-]+\.md", file.read_text())}
@@ -60,7 +60,7 @@ def test_every_page_that_the_code_names_exists() -> None:
     assert sorted(each for each in named if not (ROOT / each[0]).is_file()) == []
 
 
-def test_every_package_that_the_architecture_names_exists() -> None:
+def test_packages_mentioned_in_architecture_page_exist() -> None:
     text = (ROOT / "docs/architecture.md").read_text()
     named = re.findall(r"`([a-z/]+/)`", text)
     packages = [f"/{path.parent.relative_to(ROOT)}/" for top in SOURCE for path in (ROOT / top).rglob("__init__.py")]

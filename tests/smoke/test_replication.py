@@ -13,7 +13,7 @@ def test_two_replicas_tolerate_every_single_fault(operation):
     nothing_broken(sweep(mirror, operation, 2, faults_max=1))
 
 
-def test_a_simulated_cluster_keeps_its_invariants_under_faults():
+def test_simulated_cluster_keeps_invariants_under_faults():
     history = drawn(TREES["mirror of three"], seed=2)
 
     assert_invariants(history)

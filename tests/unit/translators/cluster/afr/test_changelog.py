@@ -28,13 +28,13 @@ GFID = Gfid(bytes(range(16)))
         (clear({"trusted.afr.a": (0, 0, 0), "trusted.afr.b": (2, 0, 1)}).values, "b", "fffffffe 00000000 ffffffff"),
     ],
 )
-def test_counters(values, key, stored):
+def test_changelog_counter_encoding_is_frozen(values, key, stored):
     assert {name: value for name, value in values.items() if any(value)} == {
         f"trusted.afr.{key}": bytes.fromhex(stored)
     }
 
 
-def test_the_flag_of_a_copy_that_a_heal_created():
+def test_created_by_heal_flag_is_decoded_from_incomplete_xattr():
     record = Changelog.read(KEYS, {"trusted.afr.m.volgraph-incomplete": bytes.fromhex("00010000 00000000 00000007")})
     assert record.created_by_heal
     assert not Changelog.read(KEYS, flag(KEYS.incomplete).values).created_by_heal
@@ -53,7 +53,7 @@ def test_the_flag_of_a_copy_that_a_heal_created():
         (PreImage(GFID, 255, 4_096_000_000, (256, 4_097_000_000)), b"AAECAwQFBgcICQoLDA0ODw:ff:1000:100:1001"),
     ],
 )
-def test_journal_entries(pre_image, text):
+def test_journal_entry_encoding_is_frozen(pre_image, text):
     entries = KEYS.blame([1], [Kind.ENTRY], {b"name": pre_image}).entries
     assert pack(entries) == b"\0\4\0\x08\0" + bytes([len(text)]) + b"name" + b"0131330c" + text
     assert PreImage.from_text(text.decode()) == pre_image

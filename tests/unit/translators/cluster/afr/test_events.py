@@ -1,4 +1,4 @@
-"""A client that hears of another one's change asks again which copies are good."""
+"""A client that is notified of another client's change refreshes its set of readable replicas."""
 
 import pytest
 
@@ -9,7 +9,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 @pytest.mark.parametrize("missed", [0, 1])
-async def test_a_copy_that_another_client_has_missed_is_not_read_into_a_cache(missed: int) -> None:
+async def test_change_notification_stops_reads_from_newly_stale_replica(missed: int) -> None:
     async with clients() as (reader, writer):
         await reader.write("f", b"rent 500")
         await afr_of(reader).rest()

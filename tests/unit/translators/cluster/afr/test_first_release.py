@@ -1,4 +1,4 @@
-"""A mirror with a copy on a server of the first release, whose brick keeps no record of missed names."""
+"""A mirror with a replica on a server of the first release, whose brick keeps no journal."""
 
 import errno
 
@@ -14,7 +14,7 @@ from volgraph.translators.storage.changelog import INDEX_OF_GFID
 
 
 class FirstRelease(Translator):
-    """It names GlusterFS's index of changed names, and refuses a lookup in it."""
+    """A brick that advertises GlusterFS's entry-changes index, but refuses lookups in it."""
 
     async def getxattr(self, call, loc, name):
         if name == MISSED_KEY:
@@ -27,23 +27,23 @@ class FirstRelease(Translator):
         return await self.child.lookup(call, loc)
 
 
-@pytest.mark.parametrize("away", ["old", "new"])
-def test_it_is_healed_and_has_a_status(away):
+@pytest.mark.parametrize("offline", ["old", "new"])
+def test_mirror_with_first_release_brick_heals_and_reports_status(offline):
     async def main():
         disks = {name: Memory(name) for name in ("old", "new")}
         mirror = Afr("mirror", [FirstRelease("server", [disks["old"]]), disks["new"]], self_heal_daemon=False)
         async with volgraph.open(mirror, seams=testing.simulated(1)) as vol:
             await vol.mkdir("/d")
             await anyio.sleep(10)
-            disks[away].rise(ChildDown(disks[away], "away"))
+            disks[offline].rise(ChildDown(disks[offline], "away"))
             await vol.write_bytes("/d/f", b"missed")
-            disks[away].rise(ChildUp(disks[away]))
+            disks[offline].rise(ChildUp(disks[offline]))
             await anyio.sleep(10)
 
             await vol.health()
             assert (await vol.heal(verify=True)).clean
 
-            other = disks["new" if away == "old" else "old"]
+            other = disks["new" if offline == "old" else "old"]
             other.rise(ChildDown(other, "away"))
             assert await vol.read_bytes("/d/f") == b"missed"
 

@@ -16,16 +16,16 @@ from volgraph.translators.cluster.afr.superblock import FIELDS, IDENTITY, keys, 
 
 @pytest.mark.parametrize("field", FIELDS, ids=lambda field: field.name)
 @pytest.mark.parametrize("name", ["m", "history", "a.b"])
-def test_a_key_is_parsed_into_its_name_and_field(name, field):
+def test_root_key_parses_into_mirror_name_and_field(name, field):
     assert parse_key(field.key(name), [IDENTITY.key(name)]) == (name, field)
 
 
-def test_a_root_key_without_its_mirror_is_the_identity_of_another():
+def test_ambiguous_root_key_parses_as_another_mirrors_identity():
     assert parse_key("trusted.afr.a.history.volgraph-id") == ("a.history", IDENTITY)
     assert parse_key("user.history.volgraph-id") is None
 
 
-def opened(name, stores, seed, **options):
+def open_mirror(name, stores, seed, **options):
     children = [Switch(replica, [Memory(f"{replica}-disk", store=store)]) for replica, store in stores.items()]
     return volgraph.open(Afr(name, children, self_heal_daemon=False, **options), seams=simulated(seed))
 
@@ -35,12 +35,12 @@ def new_stores(*names):
 
 
 @pytest.mark.parametrize("other", ["music", "history", "copies", "used", "old.versions"])
-def test_the_disk_of_another_mirror_is_refused_whatever_its_name(other):
+def test_accept_refuses_foreign_disk_whatever_its_mirror_name(other):
     async def main():
         ours, theirs = new_stores("a", "b"), new_stores("x", "y")
-        async with opened("photos", ours, 1) as vol:
+        async with open_mirror("photos", ours, 1) as vol:
             await vol.write_bytes("/ours", b"ours")
-        async with opened(other, theirs, 2) as vol:
+        async with open_mirror(other, theirs, 2) as vol:
             await vol.write_bytes("/theirs", b"theirs")
         bricks = [Memory("a", store=ours["a"])], Switch("b", [Memory("disk", store=theirs["y"])], on=False)
         async with volgraph.open(Afr("photos", [*bricks[0], bricks[1]]), seams=simulated(3)) as vol:
@@ -52,10 +52,10 @@ def test_the_disk_of_another_mirror_is_refused_whatever_its_name(other):
     run(main, seed=1)
 
 
-def test_a_write_is_announced_beside_a_replica_named_dirty():
+def test_pre_op_uses_separate_key_if_replica_is_named_dirty():
     async def main():
         stores = new_stores("clean", "dirty")
-        async with opened("m", stores, 1) as vol, await vol.open("/f", "w") as file:
+        async with open_mirror("m", stores, 1) as vol, await vol.open("/f", "w") as file:
             await file.write(b"text")
             assert {"trusted.afr.m.volgraph-changes.dirty": (1, 0, 0)} in stores["clean"].marks().values()
 
@@ -66,36 +66,36 @@ def test_a_write_is_announced_beside_a_replica_named_dirty():
 def test_stored_blame_against_a_replica_named_dirty_still_counts(renamed):
     async def main():
         stores = new_stores("clean", "dirty")
-        async with opened("m", stores, 1) as vol:
+        async with open_mirror("m", stores, 1) as vol:
             await vol.write_bytes("/f", b"the old and longer text")
         async with volgraph.open(brick := Memory("clean", store=stores["clean"])) as vol:
             await vol.write_bytes("/f", b"new")
             loc = Loc((await brick.lookup(Call(), Loc(parent=ROOT_GFID, name=b"f"))).iatt.gfid)
             await brick.xattrop(Call(), loc, XattropKind.ADD_ARRAY, {"trusted.afr.dirty": packed(Kind.DATA, 1)})
-        async with opened("m", {"clean": stores["clean"], renamed: stores["dirty"]}, 2) as vol:
+        async with open_mirror("m", {"clean": stores["clean"], renamed: stores["dirty"]}, 2) as vol:
             assert (await vol.heal()).clean
         assert [store.image()["/f"].content for store in stores.values()] == [b"new"] * 2
 
     run(main, seed=1)
 
 
-def test_a_replica_name_that_ends_like_a_key_is_warned_of():
+def test_replica_name_resembling_reserved_key_causes_warning():
     names = "b", "dirty", "b.dirty", "b.volgraph-id"
     assert [len(Afr("m", [Memory("a"), Memory(name)]).warnings()) for name in names] == [0, 1, 1, 1]
 
 
 @pytest.mark.parametrize("key", keys("m", positions=[0]))
-def test_a_malformed_value_on_one_root_leaves_the_volume_usable(key):
+def test_malformed_root_xattr_on_one_replica_leaves_volume_usable(key):
     rng = random.Random(key)
     values = [b"x", b"\0", b"9" * 5000, b"all\0" + b"9" * 5000, *(rng.randbytes(size) for size in (7, 8, 16, 24, 48))]
 
     async def main(value):
         stores = new_stores("a", "b", "c")
-        async with opened("m", stores, 1) as vol:
+        async with open_mirror("m", stores, 1) as vol:
             await vol.write_bytes("/f", b"text")
         async with volgraph.open(brick := Memory("b", store=stores["b"])):
             await brick.setxattr(Call(), ROOT_LOC, {key: value})
-        async with opened("m", stores, 2) as vol:
+        async with open_mirror("m", stores, 2) as vol:
             assert await vol.read_bytes("/f") == b"text"
             await vol.write_bytes("/g", b"more")
             await vol.heal(verify=True)

@@ -1,4 +1,4 @@
-"""An afr is a child like any other: trees of copies."""
+"""Nested mirrors: afr as a child of afr."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 @asynccontextmanager
 async def binary_tree(**options: Any) -> AsyncIterator[Bench]:
-    """top over (left over b0, b1) and (right over b2, b3)."""
+    """Yield top = afr(left, right), where left = afr(b0, b1) and right = afr(b2, b3)."""
     options |= {"self_heal_daemon": False, "known_children": False}
     bricks = [Memory(f"m{number}") for number in range(4)]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
@@ -32,49 +32,49 @@ async def binary_tree(**options: Any) -> AsyncIterator[Bench]:
 
 
 async def heal_everything(bench: Bench) -> None:
-    for afr in bench.graph.find(Afr):  # children first: the leaves are alike before an upper level compares
+    for afr in bench.graph.find(Afr):  # children first, so that the leaves agree before the outer mirror compares
         report = await afr.heal()
         assert report.clean, (afr.name, report)
 
 
-async def healed_twice(bench: Bench) -> list[HealReport]:
-    """What was settled from above is told by the afr below in its second round."""
+async def heal_twice(bench: Bench) -> list[HealReport]:
+    """Heal every level twice: an inner mirror reports what the outer one resolved only in its second pass."""
     for _ in range(2):
         reports = [await afr.heal() for afr in bench.graph.find(Afr)]
     return reports
 
 
-async def test_a_write_reaches_all_four_leaves() -> None:
+async def test_write_reaches_all_four_leaves() -> None:
     async with binary_tree() as bench:
         await bench.mkdir("d")
         await bench.write("d/f", b"hello")
 
         assert bench.images_equal()
-        for afr in reversed(bench.graph.find(Afr)):  # those above keep marks on those below
+        for afr in reversed(bench.graph.find(Afr)):  # the outer mirror's post-op goes through the inner ones
             await afr.rest()
         assert not any(bench.marks())
 
 
-async def test_each_level_has_a_dirty_key_of_its_own() -> None:
+async def test_each_nesting_level_has_its_own_dirty_key() -> None:
     async with binary_tree() as bench:
         keys = [afr.replicas.keys.dirty for afr in bench.graph.find(Afr)]
 
         assert keys == ["trusted.afr.dirty", "trusted.afr.dirty", "trusted.afr.top.dirty"]
 
 
-@pytest.mark.parametrize("gone", [[0], [3], [0, 1], [0, 2], [1, 2, 3], [0, 1, 2]])
-async def test_any_one_leaf_left_is_enough_and_all_are_healed(gone: list[int]) -> None:
+@pytest.mark.parametrize("offline", [[0], [3], [0, 1], [0, 2], [1, 2, 3], [0, 1, 2]])
+async def test_one_online_leaf_serves_and_later_heals_the_rest(offline: list[int]) -> None:
     async with binary_tree() as bench:
         await bench.mkdir("d")
         await bench.write("d/f", b"old")
         await bench.write("d/gone", b"x")
-        for number in gone:
+        for number in offline:
             bench.switches[number].turn(False)
         await bench.write("d/f", b"new")
         await bench.mkdir("e")
         await bench.rename("d/gone", "e/kept")
         assert await bench.read("d/f") == b"new"
-        for number in gone:
+        for number in offline:
             bench.switches[number].turn(True)
         assert await bench.read("d/f") == b"new"
         await heal_everything(bench)
@@ -83,7 +83,7 @@ async def test_any_one_leaf_left_is_enough_and_all_are_healed(gone: list[int]) -
         assert not any(bench.marks())
 
 
-async def test_no_leaf_left_is_enotconn() -> None:
+async def test_mkdir_fails_with_enotconn_when_all_leaves_are_offline() -> None:
     async with binary_tree() as bench:
         for switch in bench.switches:
             switch.turn(False)
@@ -93,7 +93,7 @@ async def test_no_leaf_left_is_enotconn() -> None:
         assert caught.value.errno == errno.ENOTCONN
 
 
-async def test_a_key_of_its_own_is_refused_and_hidden() -> None:
+async def test_inner_mirror_refuses_writes_to_its_own_changelog_keys() -> None:
     async with binary_tree() as bench:
         left: Translator = bench.graph.node("left")
         root = Loc(await bench.mkdir("d"))
@@ -105,9 +105,12 @@ async def test_a_key_of_its_own_is_refused_and_hidden() -> None:
             await left.setxattr(Call(), root, {"trusted.afr.b0": bytes(12)})
 
 
-async def test_what_is_on_record_above_counts_though_no_copy_below_is_good_in_everything() -> None:
-    """The left pair alone knows that the right one missed a write. Of its two copies, one has missed that record, and
-    the other one the bytes: so both are needed, and nothing is read until they are healed."""
+async def test_outer_blame_counts_although_no_inner_replica_is_fully_good() -> None:
+    """Only the left pair records that the right pair missed a write.
+
+    One of its replicas missed that blame, and the other missed the data. Both are needed, so reads fail until they are
+    healed.
+    """
     async with binary_tree() as bench:
         await bench.write("f", b"old")
         fd = await bench.open("f")
@@ -115,10 +118,10 @@ async def test_what_is_on_record_above_counts_though_no_copy_below_is_good_in_ev
         for switch in (b2, b3):
             switch.refuse = lambda name, args: fail(errno.EIO, "right")
 
-        def deaf(name: str, args: tuple[Any, ...]) -> OSError | None:
+        def refuse_outer_blame(name: str, args: tuple[Any, ...]) -> OSError | None:
             return fail(errno.EIO, "b1") if name == "fxattrop" and any(args[-1].get("trusted.afr.right", b"")) else None
 
-        b1.refuse = deaf
+        b1.refuse = refuse_outer_blame
         await bench.top.writev(bench.call, fd, b"new", 0)
         for switch in (b1, b2, b3):
             switch.refuse = lambda name, args: None
@@ -134,10 +137,8 @@ async def test_what_is_on_record_above_counts_though_no_copy_below_is_good_in_ev
         assert bench.images_equal()
 
 
-async def test_strict_reads_of_a_pair_that_may_have_lost_something_do_not_keep_it_from_being_healed_from_above() -> (
-    None
-):
-    """Its first copy, which is needed for any quorum, has lost its power."""
+async def test_strict_reads_do_not_block_heal_of_suspect_inner_mirror() -> None:
+    """Its first replica, which every quorum needs, has lost power."""
     bricks = [Memory(f"b{number}") for number in range(4)]
     options: dict[str, Any] = {"quorum_type": "auto", "strict_reads": True, "self_heal_daemon": False}
     pairs = [Afr(name, two, **options) for name, two in (("left", bricks[:2]), ("right", bricks[2:]))]
@@ -158,8 +159,8 @@ async def test_strict_reads_of_a_pair_that_may_have_lost_something_do_not_keep_i
         assert await bench.read("f") == b"text"
 
 
-async def test_what_was_settled_below_is_looked_at_anew_before_it_is_copied() -> None:
-    """Of a write of unknown outcome one copy alone has grown; the other one is what the pair shows of it."""
+async def test_outer_heal_reinspects_file_after_inner_mirror_resolves_it() -> None:
+    """A write of unknown outcome extended only one replica, and the pair reports the size of the other."""
     async with binary_tree(read_hash_mode=0) as bench:
         await bench.write("f", b"old")
         gfid = (await bench.find("f")).gfid
@@ -177,18 +178,18 @@ async def test_what_was_settled_below_is_looked_at_anew_before_it_is_copied() ->
         assert await bench.read("f") == b"old and new"
 
 
-# --- split-brain in a pair, of which another pair has a whole copy ----------------------------------------------------
+# --- split-brain in one pair, while the other pair is good -----------------------------------------------------------
 
 
-async def torn(bench: Bench) -> Fd:
-    """Each copy of the right pair has missed a write that the other has; the left pair has both."""
+async def split_right_pair(bench: Bench) -> Fd:
+    """Make each replica of the right pair miss a different write. The left pair gets both."""
     await bench.write("f", b"....")
     fd = await bench.open("f")
-    for gone, data, place in ((3, b"one", 0), (2, b"two", 1)):
-        bench.switches[gone].turn(False)
-        await bench.top.writev(bench.call, fd, data, place)
+    for offline, data, offset in ((3, b"one", 0), (2, b"two", 1)):
+        bench.switches[offline].turn(False)
+        await bench.top.writev(bench.call, fd, data, offset)
         await bench.top.flush(bench.call, fd)
-        bench.switches[gone].turn(True)
+        bench.switches[offline].turn(True)
     report = await (right := bench.graph.find(Afr)[1]).heal()
     assert right.name == "right"
     assert [item.gfid for item in report.split_brain] == [fd.gfid]
@@ -196,9 +197,9 @@ async def torn(bench: Bench) -> Fd:
 
 
 @pytest.mark.parametrize("then", ["nothing", "a write"])
-async def test_a_pair_in_split_brain_is_healed_from_the_pair_that_missed_nothing(then: str) -> None:
+async def test_inner_data_split_brain_is_healed_from_good_pair(then: str) -> None:
     async with binary_tree() as bench:
-        fd = await torn(bench)
+        fd = await split_right_pair(bench)
         if then == "a write":
             await bench.top.writev(bench.call, fd, b"w", 0)
         afrs = bench.graph.find(Afr)
@@ -212,22 +213,22 @@ async def test_a_pair_in_split_brain_is_healed_from_the_pair_that_missed_nothing
             assert (await afr.heal()).clean
 
 
-async def test_attributes_in_split_brain_in_a_pair_are_healed_from_the_pair_that_missed_nothing() -> None:
+async def test_inner_metadata_split_brain_is_healed_from_good_pair() -> None:
     async with binary_tree() as bench:
         gfid = await bench.mkdir("d")
-        for gone, mode in ((3, 0o700), (2, 0o711)):
-            bench.switches[gone].turn(False)
+        for offline, mode in ((3, 0o700), (2, 0o711)):
+            bench.switches[offline].turn(False)
             await bench.top.setattr(bench.call, Loc(gfid), NewAttributes(mode=mode))
-            bench.switches[gone].turn(True)
-        reports = await healed_twice(bench)
+            bench.switches[offline].turn(True)
+        reports = await heal_twice(bench)
 
         assert all(report.clean for report in reports)
         assert bench.images_equal()
         assert not any(bench.marks())
 
 
-async def test_attributes_in_split_brain_in_a_pair_are_healed_and_what_one_copy_alone_doubts_is_not_forgotten() -> None:
-    """Before it missed new attributes, the last brick alone took a write whose client died."""
+async def test_inner_metadata_heal_also_resolves_one_replicas_unfinished_write() -> None:
+    """Only the last brick applied a write whose client died. It then missed a chmod."""
     async with binary_tree(read_hash_mode=0) as bench:
         await bench.write("f", b"old")
         fd, others, last = await bench.open("f"), bench.switches[:3], bench.switches[3]
@@ -243,15 +244,15 @@ async def test_attributes_in_split_brain_in_a_pair_are_healed_and_what_one_copy_
             switch.turn(True)
         await bench.top.setattr(bench.call, Loc(fd.gfid), NewAttributes(mode=0o711))
         last.turn(True)
-        reports = await healed_twice(bench)
+        reports = await heal_twice(bench)
 
         assert all(report.clean for report in reports)
         assert bench.images_equal()
         assert not any(bench.marks())
 
 
-async def test_copies_in_split_brain_are_left_alone_while_one_beside_them_is_away() -> None:
-    """That one missed nothing, and says so itself when it is back: no more than that the others know less than it."""
+async def test_inner_split_brain_is_not_resolved_while_third_replica_offline() -> None:
+    """The offline replica missed nothing, and has the latest change. Only its own changelog shows that."""
     bricks = [Memory(f"m{number}") for number in range(4)]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     options: dict[str, Any] = {"self_heal_daemon": False, "known_children": False, "quorum_type": "none"}
@@ -259,16 +260,16 @@ async def test_copies_in_split_brain_are_left_alone_while_one_beside_them_is_awa
     async with Graph(top) as graph:
         bench = Bench(graph, top, switches, bricks)
         gfid = await bench.mkdir("d")
-        for gone, mode in (((2,), 0o700), ((1,), 0o711), ((0, 1, 2), 0o755)):
-            for number in gone:
+        for offline, mode in (((2,), 0o700), ((1,), 0o711), ((0, 1, 2), 0o755)):
+            for number in offline:
                 switches[number].turn(False)
             await top.setattr(bench.call, Loc(gfid), NewAttributes(mode=mode))
-            for number in gone:
+            for number in offline:
                 switches[number].turn(True)
         with bench.without(3):
             for afr in graph.find(Afr):
                 await afr.heal()
-        reports = await healed_twice(bench)
+        reports = await heal_twice(bench)
 
         assert all(report.clean for report in reports), reports
         assert (await top.stat(bench.call, Loc(gfid))).iatt.mode & 0o777 == 0o755
@@ -276,57 +277,57 @@ async def test_copies_in_split_brain_are_left_alone_while_one_beside_them_is_awa
         assert not any(bench.marks())
 
 
-async def test_nothing_is_healed_from_a_pair_of_which_one_copy_is_away_that_may_know_better() -> None:
-    """The other copy of the left pair says that the right one has missed a write; but that has another one."""
+async def test_inner_mirror_with_offline_replica_is_not_a_heal_source() -> None:
+    """The left pair's online replica blames the right pair, which has a different write."""
     async with binary_tree() as bench:
         await bench.write("f", b"....")
         b0, b1, b2, b3 = bench.switches
-        for gone, data, place in (((b0, b2, b3), b"one", 0), ((b1,), b"two", 1)):
-            for switch in gone:
+        for offline, data, offset in (((b0, b2, b3), b"one", 0), ((b1,), b"two", 1)):
+            for switch in offline:
                 switch.turn(False)
             fd = await bench.open("f")
-            await bench.top.writev(bench.call, fd, data, place)
+            await bench.top.writev(bench.call, fd, data, offset)
             await bench.top.flush(bench.call, fd)
-            for switch in gone:
+            for switch in offline:
                 switch.turn(True)
         with bench.without(0):
             for afr in bench.graph.find(Afr):
                 await afr.heal()
-        reports = await healed_twice(bench)
+        reports = await heal_twice(bench)
 
         assert reports[0].split_brain
-        held = [brick.store.inodes[fd.gfid].contents.read(0, 4) for brick in bench.bricks]
-        assert held == [b".two", b"one.", b".two", b".two"]
+        contents = [brick.store.inodes[fd.gfid].contents.read(0, 4) for brick in bench.bricks]
+        assert contents == [b".two", b"one.", b".two", b".two"]
 
 
-async def test_a_pair_in_split_brain_is_left_alone_where_it_alone_has_something() -> None:
-    """One of its copies took a write while the other pair was away, and only that copy says so."""
+async def test_inner_split_brain_holding_unique_write_is_not_overwritten() -> None:
+    """One replica applied a write while the other pair was offline, and only its changelog records that."""
     async with binary_tree() as bench:
         b0, b1, b2, b3 = bench.switches
         await bench.write("f", b"....")
-        for gone, data in (((b0, b1, b2), b"one"), ((b3,), b"two")):
-            for switch in gone:
+        for offline, data in (((b0, b1, b2), b"one"), ((b3,), b"two")):
+            for switch in offline:
                 switch.turn(False)
             fd = await bench.open("f")
             await bench.top.writev(bench.call, fd, data, 0)
             await bench.top.flush(bench.call, fd)
-            for switch in gone:
+            for switch in offline:
                 switch.turn(True)
-        held = [brick.store.inodes[fd.gfid].contents.read(0, 4) for brick in bench.bricks]
-        reports = await healed_twice(bench)
+        contents = [brick.store.inodes[fd.gfid].contents.read(0, 4) for brick in bench.bricks]
+        reports = await heal_twice(bench)
 
         assert reports[1].split_brain
         with pytest.raises(OSError, match="Input/output error"):
             await bench.read("f")
-        assert [brick.store.inodes[fd.gfid].contents.read(0, 4) for brick in bench.bricks] == held
-        assert held == [b"two.", b"two.", b"two.", b"one."]
+        assert [brick.store.inodes[fd.gfid].contents.read(0, 4) for brick in bench.bricks] == contents
+        assert contents == [b"two.", b"two.", b"two.", b"one."]
 
 
 @pytest.mark.parametrize("fop", range(0, 95, 5))
-async def test_a_heal_of_a_pair_in_split_brain_may_end_at_any_fop(fop: int) -> None:
-    """What it has begun, the next one ends; until then the file is read as it is in the other pair."""
+async def test_inner_split_brain_heal_can_resume_after_any_fop(fop: int) -> None:
+    """Until the next heal completes it, the file is read from the other pair."""
     async with binary_tree() as bench:
-        await torn(bench)
+        await split_right_pair(bench)
         seen = itertools.count()
 
         def broken(name: str, args: tuple[Any, ...]) -> OSError | None:
@@ -358,8 +359,8 @@ async def test_a_heal_of_a_pair_in_split_brain_may_end_at_any_fop(fop: int) -> N
         assert not any(bench.marks())
 
 
-async def test_a_pair_is_trusted_again_only_when_its_own_heal_has_filled_what_lost_its_power() -> None:
-    """From above only what the copy shows is seen that has lost nothing."""
+async def test_outer_heal_repairs_inner_suspect_before_trusting_the_pair() -> None:
+    """The outer mirror sees only the replica that lost nothing."""
     bricks = [Memory(f"b{number}") for number in range(4)]
     options: dict[str, Any] = {"quorum_type": "auto", "self_heal_daemon": False}
     pairs = [Afr(name, two, **options) for name, two in (("left", bricks[:2]), ("right", bricks[2:]))]

@@ -29,7 +29,7 @@ def distribute():
         pytest.param(lambda: Unify("pool", [Memory("x"), Memory("y")], namespace=Memory("n")), False, id="unify"),
     ],
 )
-async def test_the_status_and_the_log_warn(leg, warns, caplog):
+async def test_status_and_log_warn_of_replica_without_journal(leg, warns, caplog):
     async with volgraph.open(Afr("mirror", [Memory("a"), leg()]), wait=60) as vol:
         await vol.write_bytes("/f", b"text")
         with anyio.fail_after(HANG_SECONDS):  # the healer's first pass may see the write in progress
@@ -44,7 +44,7 @@ async def test_the_status_and_the_log_warn(leg, warns, caplog):
         assert caplog.text.count("does not keep the journal") == warns
 
 
-def test_linking_warns_of_a_declared_loss_and_never_refuses_it():
+def test_linking_replica_without_journal_warns_but_succeeds():
     class Demanding(Translator):
         needs = EVERYTHING
 

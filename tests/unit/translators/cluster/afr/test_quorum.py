@@ -1,4 +1,4 @@
-"""The decisions of replication: single cases, and all cases of two and three children. No fop is wound here."""
+"""Replication decisions as pure functions: single cases, and all cases for two and three children."""
 
 from __future__ import annotations
 
@@ -42,28 +42,29 @@ def iatt(size: int = 0, gfid: Gfid = FILE, kind: int = stat.S_IFREG) -> Iatt:
     return Iatt(gfid, os.stat_result((kind | 0o644, 1, 0, 1, 0, 0, size, 0, 0, 0)))
 
 
-def copies(*marks: str, sizes: Sequence[int] = (), dirty: str = "") -> dict[int, Copy]:
-    """The copies of a file. Each string is one copy's marks: a digit for each child, the number of writes that it
-    missed."""
+def copies(*changelogs: str, sizes: Sequence[int] = (), dirty: str = "") -> dict[int, Copy]:
+    """Return the copies of a file. Each string is one changelog, with one digit per child: its missed writes."""
     found = {}
-    for child, counts in enumerate(marks):
+    for child, counts in enumerate(changelogs):
         pending: list[Counters] = [(int(count), 0, 0) for count in counts]
         unknown = (int(dirty[child]) if dirty else 0, 0, 0)
         found[child] = Copy(iatt(sizes[child] if sizes else 0), Changelog(pending, unknown))
     return found
 
 
-def outcomes(*answers: int | str) -> dict[int, Outcome[Written]]:
-    """By child: the number of bytes that it wrote, or the name of an errno. With a ? the outcome is unknown; "" if the
-    child did not get the fop."""
-    return {child: _outcome(answer) for child, answer in enumerate(answers) if answer != ""}
+def outcomes(*replies: int | str) -> dict[int, Outcome[Written]]:
+    """Return an outcome for each child, given the number of bytes written or the name of an errno.
+
+    A trailing ? makes the outcome unknown. An empty string means that the child did not get the fop.
+    """
+    return {child: _outcome(reply) for child, reply in enumerate(replies) if reply != ""}
 
 
-def _outcome(answer: int | str) -> Outcome[Written]:
-    if isinstance(answer, int):
-        return Outcome(CHILD, Written(count=answer))
-    error = fail(getattr(errno, answer.rstrip("?")))
-    return Outcome(CHILD, error=outcome_unknown(error) if answer.endswith("?") else error)
+def _outcome(reply: int | str) -> Outcome[Written]:
+    if isinstance(reply, int):
+        return Outcome(CHILD, Written(count=reply))
+    error = fail(getattr(errno, reply.rstrip("?")))
+    return Outcome(CHILD, error=outcome_unknown(error) if reply.endswith("?") else error)
 
 
 # --- quorum ----------------------------------------------------------------------------------------------------------
@@ -80,7 +81,7 @@ def _outcome(answer: int | str) -> Outcome[Written]:
         ("auto", 1, 4, [{0, 3}, {1, 2, 3}], [{1, 2}, {0}]),
     ],
 )
-def test_the_options_decide_which_children_are_a_quorum(
+def test_quorum_options_determine_sufficient_replica_sets(
     kind: str, count: int, children: int, enough: list[set[int]], too_few: list[set[int]]
 ) -> None:
     quorum = quorum_of(kind, count, children)
@@ -90,7 +91,7 @@ def test_the_options_decide_which_children_are_a_quorum(
 
 
 @pytest.mark.parametrize("children", range(1, 6))
-def test_a_quorum_knows_whether_any_two_quorums_share_a_child(children: int) -> None:
+def test_quorum_overlaps_only_if_all_quorums_intersect(children: int) -> None:
     for quorum in [Quorum(children, count) for count in range(1, children + 1)]:
         groups = [set(each) for size in range(children + 1) for each in combinations(range(children), size)]
         met = [group for group in groups if quorum.met(group)]
@@ -100,24 +101,24 @@ def test_a_quorum_knows_whether_any_two_quorums_share_a_child(children: int) -> 
 # --- after the fop ---------------------------------------------------------------------------------------------------
 
 
-def test_a_copy_is_blamed_for_a_change_that_it_missed() -> None:
+def test_replica_that_failed_the_fop_is_blamed() -> None:
     verdict = judge(outcomes(4, "ENOSPC"), {0, 1}, quorum_of("none", 1, 2))
 
     assert (verdict.error, verdict.succeeded, verdict.blame) == (None, only(0), only(1))
 
 
-def test_a_child_that_did_not_get_the_fop_is_blamed() -> None:
+def test_replica_that_never_received_the_fop_is_blamed() -> None:
     assert judge(outcomes(4, ""), {0, 1}, quorum_of("none", 1, 2)).blame == {1}
 
 
-def test_a_change_that_all_copies_refuse_alike_has_not_happened_and_no_copy_is_blamed() -> None:
+def test_identical_error_on_all_replicas_blames_none() -> None:
     verdict = judge(outcomes("ENOSPC", "ENOSPC"), {0, 1}, quorum_of("none", 1, 2))
 
     assert verdict.error is not None
     assert (verdict.error.errno, verdict.blame, verdict.outcome_unknown) == (errno.ENOSPC, NO_COPY, False)
 
 
-def test_different_errors_about_names_leave_the_copies_alike_and_the_good_copies_tell_which() -> None:
+def test_differing_entry_errors_return_good_replicas_error_without_blame() -> None:
     verdict = judge(outcomes("ENOTEMPTY", "EEXIST", "ENOENT"), {0, 1}, quorum_of("", 1, 3))
 
     assert verdict.error is not None
@@ -125,38 +126,38 @@ def test_different_errors_about_names_leave_the_copies_alike_and_the_good_copies
 
 
 @pytest.mark.parametrize(
-    "answers",
+    "replies",
     [("ENOSPC", "EIO"), ("ENOTEMPTY", "EIO"), ("ENOTEMPTY", "ESTALE?"), ("ENOTCONN?", "ENOTCONN?"), (4, "EIO", "EIO")],
-    ids=lambda answers: " ".join(map(str, answers)),
+    ids=lambda replies: " ".join(map(str, replies)),
 )
-def test_without_a_quorum_and_with_different_errors_the_outcome_is_unknown(
-    answers: tuple[int | str, ...],
+def test_mixed_failures_without_quorum_give_unknown_outcome(
+    replies: tuple[int | str, ...],
 ) -> None:
-    verdict = judge(outcomes(*answers), range(len(answers)), quorum_of("", 1, len(answers)))
+    verdict = judge(outcomes(*replies), range(len(replies)), quorum_of("", 1, len(replies)))
 
     assert verdict.error is not None
     assert verdict.outcome_unknown
     assert not verdict.blame
 
 
-def test_a_change_that_only_a_stale_copy_made_is_no_success() -> None:
+def test_success_on_only_stale_replica_is_an_error() -> None:
     verdict = judge(outcomes("EIO", 4), {0}, quorum_of("none", 1, 2))
 
     assert verdict.error is not None
     assert (verdict.error.errno, verdict.outcome_unknown) == (errno.EIO, True)
 
 
-def test_a_change_for_which_too_few_copies_have_room_says_which_is_full_and_what_helps() -> None:
-    one_away = judge(outcomes(4, "ENOSPC", ""), {0, 1}, quorum_of("", 1, 3))
+def test_enospc_below_quorum_states_required_replica_count() -> None:
+    one_offline = judge(outcomes(4, "ENOSPC", ""), {0, 1}, quorum_of("", 1, 3))
     all_full = judge(outcomes("ENOSPC", "ENOSPC"), {0, 1}, quorum_of("", 1, 2))
 
-    assert one_away.error is not None
+    assert one_offline.error is not None
     assert all_full.error is not None
-    assert "2 of 3 replicas must apply a change" in str(one_away.error)
+    assert "2 of 3 replicas must apply a change" in str(one_offline.error)
     assert "must take" not in str(all_full.error)
 
 
-def test_an_enoent_of_a_stale_copy_does_not_count() -> None:
+def test_enoent_from_only_stale_replica_becomes_enotconn() -> None:
     verdict = judge(outcomes("", "ENOENT"), {0}, quorum_of("none", 1, 2))
 
     assert verdict.error is not None
@@ -164,9 +165,11 @@ def test_an_enoent_of_a_stale_copy_does_not_count() -> None:
 
 
 def every_case() -> Iterator[tuple[tuple[int | str, ...], set[int], Quorum]]:
-    """Two and three children with every answer (success, two errors, outcome unknown, not asked), every set of good
-    copies before, and several quorums."""
-    each_answer: tuple[int | str, ...] = (4, "ENOSPC", "EIO", "ENOTCONN?", "")
+    """Yield every combination of replies, good replicas and several quorums, for two and three children.
+
+    A reply is a success, one of two errors, an unknown outcome, or absent.
+    """
+    possible_replies: tuple[int | str, ...] = (4, "ENOSPC", "EIO", "ENOTCONN?", "")
     for children in (2, 3):
         goods = [set(each) for size in range(1, children + 1) for each in combinations(range(children), size)]
         quorums = [
@@ -174,14 +177,14 @@ def every_case() -> Iterator[tuple[tuple[int | str, ...], set[int], Quorum]]:
             quorum_of("auto", 1, children),
             quorum_of("fixed", children, children),
         ]
-        for answers in product(each_answer, repeat=children):
-            yield from ((answers, good, quorum) for good in goods for quorum in quorums)
+        for replies in product(possible_replies, repeat=children):
+            yield from ((replies, good, quorum) for good in goods for quorum in quorums)
 
 
-def test_success_needs_a_quorum_with_a_good_copy_in_it_and_blames_all_others() -> None:
-    for answers, good, quorum in every_case():
-        done = {child for child, answer in enumerate(answers) if answer == 4}
-        verdict = judge(outcomes(*answers), good, quorum)
+def test_success_needs_quorum_with_good_replica_and_blames_the_rest() -> None:
+    for replies, good, quorum in every_case():
+        done = {child for child, reply in enumerate(replies) if reply == 4}
+        verdict = judge(outcomes(*replies), good, quorum)
 
         assert verdict.succeeded == done
         if verdict.error is None:
@@ -193,15 +196,15 @@ def test_success_needs_a_quorum_with_a_good_copy_in_it_and_blames_all_others() -
             assert verdict.outcome_unknown or not done
 
 
-def test_copies_are_alike_after_an_error_only_if_all_gave_that_error() -> None:
-    for answers, good, quorum in every_case():
-        verdict = judge(outcomes(*answers), good, quorum)
+def test_failure_is_definite_only_if_all_errors_match() -> None:
+    for replies, good, quorum in every_case():
+        verdict = judge(outcomes(*replies), good, quorum)
         if verdict.error is not None and not verdict.outcome_unknown:
-            assert {answer for answer in answers if answer != ""} in ({"ENOSPC"}, {"EIO"})
+            assert {reply for reply in replies if reply != ""} in ({"ENOSPC"}, {"EIO"})
 
 
 @pytest.mark.parametrize(
-    ("errors", "told"),
+    ("errors", "expected"),
     [
         (("EIO", "ENOSPC"), "ENOSPC"),
         (("ENOSPC", "ENOENT"), "ENOENT"),
@@ -210,22 +213,22 @@ def test_copies_are_alike_after_an_error_only_if_all_gave_that_error() -> None:
         (("ENOTCONN", "ENOTCONN"), "ENOTCONN"),
     ],
 )
-def test_of_several_errors_the_caller_gets_the_one_that_tells_most(errors: tuple[str, ...], told: str) -> None:
-    assert combined_error(outcomes(*errors).values()).errno == getattr(errno, told)
+def test_combined_error_is_the_most_informative_errno(errors: tuple[str, ...], expected: str) -> None:
+    assert combined_error(outcomes(*errors).values()).errno == getattr(errno, expected)
 
 
-def test_errors_are_not_alike_if_one_has_an_unknown_outcome() -> None:
+def test_errors_are_not_symmetric_if_one_outcome_is_unknown() -> None:
     assert symmetric_error(outcomes("EIO", "EIO").values()) is not None
     assert symmetric_error(outcomes("EIO", "EIO?").values()) is None
     assert symmetric_error(outcomes("EIO", 4).values()) is None
 
 
-def test_a_write_that_was_shorter_than_another_one_has_failed() -> None:
-    answers = outcomes(4, 3, "EIO")
-    assert not unanimous(answers.values())
-    fail_short_writes(answers)
+def test_write_shorter_than_on_peer_counts_as_failed() -> None:
+    replies = outcomes(4, 3, "EIO")
+    assert not unanimous(replies.values())
+    fail_short_writes(replies)
 
-    assert [each.ok for each in answers.values()] == [True, False, False]
+    assert [each.ok for each in replies.values()] == [True, False, False]
 
 
 def test_writes_are_unanimous_if_all_have_the_same_length() -> None:
@@ -233,10 +236,10 @@ def test_writes_are_unanimous_if_all_have_the_same_length() -> None:
     assert not unanimous(outcomes(4, "EIO").values())
 
 
-# --- which copies may be read, and which heal which ------------------------------------------------------------------
+# --- readable replicas and heal direction ----------------------------------------------------------------------------
 
 
-def test_a_copy_is_read_unless_a_copy_blames_it() -> None:
+def test_replica_is_readable_unless_blamed() -> None:
     assert readable(copies("00", "00")) == {0, 1}
     assert readable(copies("01", "00")) == {0}
     assert readable(copies("01", "10")) == NO_COPY
@@ -244,25 +247,25 @@ def test_a_copy_is_read_unless_a_copy_blames_it() -> None:
     assert readable(copies("01", "00"), [Kind.METADATA]) == {0, 1}
 
 
-def test_strict_reads_need_a_quorum_of_good_copies_that_are_alike() -> None:
+def test_strict_reads_need_quorum_of_matching_good_replicas() -> None:
     quorum = quorum_of("auto", 1, 3)
-    alike = copies("000", "000", "000")
-    good = {child: alike[child] for child in (0, 1)}
+    equal = copies("000", "000", "000")
+    good = {child: equal[child] for child in (0, 1)}
 
     assert certain(good, False, quorum) == {0, 1}
     assert certain(good, True, quorum) == NO_COPY
-    assert certain({0: alike[0]}, False, quorum) == NO_COPY
+    assert certain({0: equal[0]}, False, quorum) == NO_COPY
     assert certain(copies("000", "000", "000", sizes=(1, 2, 1)), False, quorum) == NO_COPY
 
 
-def test_objects_with_different_gfids_or_types_are_no_copies_of_each_other() -> None:
+def test_differing_gfids_or_types_are_a_conflict() -> None:
     assert conflict([iatt(), iatt(5)]) == ""
     assert "gfids" in conflict([iatt(), iatt(gfid=OTHER)])
     assert "types" in conflict([iatt(), iatt(kind=stat.S_IFIFO)])
 
 
 @pytest.mark.parametrize(
-    ("marks", "majority", "sources"),
+    ("changelogs", "majority", "sources"),
     [
         (("00", "00"), None, {0, 1}),
         (("01", "00"), None, {0}),
@@ -276,70 +279,69 @@ def test_objects_with_different_gfids_or_types_are_no_copies_of_each_other() -> 
     ],
     ids=lambda case: " ".join(case) if isinstance(case, tuple) else str(case),
 )
-def test_a_copy_is_right_if_no_copy_blames_it_or_if_the_blaming_copies_are_outvoted(
-    marks: tuple[str, ...], majority: int | None, sources: set[int]
+def test_replica_is_source_if_unblamed_or_blame_is_outvoted(
+    changelogs: tuple[str, ...], majority: int | None, sources: set[int]
 ) -> None:
-    found = direction(copies(*marks), Kind.DATA, majority)
+    found = direction(copies(*changelogs), Kind.DATA, majority)
 
     assert found.sources == sources
     assert found.split is (not sources)
 
 
-def all_marks(children: int) -> Iterator[tuple[str, ...]]:
+def all_changelogs(children: int) -> Iterator[tuple[str, ...]]:
     rows = ["".join(row) for row in product("01", repeat=children)]
     yield from product(rows, repeat=children)
 
 
 @pytest.mark.parametrize(("children", "majority"), [(2, None), (3, None), (3, 2)])
-def test_each_copy_is_source_or_sink_and_no_source_is_blamed_by_an_unblamed_copy(
-    children: int, majority: int | None
-) -> None:
-    for marks in all_marks(children):
-        found = direction(copies(*marks), Kind.DATA, majority)
-        unblamed = {j for j in range(children) if not any(marks[i][j] == "1" for i in range(children))}
+def test_heal_direction_partitions_replicas_consistently_with_blame(children: int, majority: int | None) -> None:
+    for changelogs in all_changelogs(children):
+        found = direction(copies(*changelogs), Kind.DATA, majority)
+        unblamed = {j for j in range(children) if not any(changelogs[i][j] == "1" for i in range(children))}
 
         assert found.sources | found.sinks == set(range(children))
         assert not found.sources & found.sinks
         assert unblamed <= found.sources
-        assert not any(marks[one][source] == "1" for one in unblamed for source in found.sources)
+        assert not any(changelogs[one][source] == "1" for one in unblamed for source in found.sources)
 
 
 @pytest.mark.parametrize(("children", "majority"), [(2, None), (3, None), (3, 2)])
-def test_the_order_of_the_children_does_not_decide_which_copy_is_right(children: int, majority: int | None) -> None:
-    """symmetric-replicas: no brick is special."""
-    for marks in all_marks(children):
-        found = direction(copies(*marks), Kind.DATA, majority)
+def test_heal_sources_are_independent_of_child_order(children: int, majority: int | None) -> None:
+    """The symmetric-replicas invariant: no brick is special."""
+    for changelogs in all_changelogs(children):
+        found = direction(copies(*changelogs), Kind.DATA, majority)
         for order in permutations(range(children)):
-            moved = ["".join(marks[i][j] for j in order) for i in order]
+            moved = ["".join(changelogs[i][j] for j in order) for i in order]
             again = direction(copies(*moved), Kind.DATA, majority)
             assert {order[child] for child in again.sources} == found.sources
 
 
-def test_of_unblamed_files_the_largest_is_best_then_the_one_that_saw_most_changes() -> None:
+def test_best_file_is_largest_then_highest_dirty_count() -> None:
     assert best_file(copies("00", "00", sizes=(1, 2)), {0, 1}) == 1
     assert best_file(copies("00", "00", sizes=(2, 2), dirty="01"), {0, 1}) == 1
     assert best_file(copies("00", "00", sizes=(2, 2)), {0, 1}) == 0
 
 
-def moves(*marks: str) -> dict[int, Copy]:
-    """The copies of an object. Each string is one copy's marks: 1 for each child that missed the last move."""
+def moves(*changelogs: str) -> dict[int, Copy]:
+    """Return the copies of an object. Each string is one changelog: 1 for each child that missed the last move."""
     return {
-        child: Copy(iatt(), Changelog([(0, int(count), 0) for count in counts])) for child, counts in enumerate(marks)
+        child: Copy(iatt(), Changelog([(0, int(count), 0) for count in counts]))
+        for child, counts in enumerate(changelogs)
     }
 
 
-def test_if_no_copy_is_known_to_be_right_a_name_that_one_copy_has_is_kept() -> None:
+def test_entry_in_doubt_is_kept_if_any_replica_has_it() -> None:
     assert standing({1: iatt()}, {FILE: {1: moves("00", "00")[1]}}, {0, 1}, None) == (FILE, only(1))
 
 
-def test_an_object_that_was_moved_to_another_name_is_not_kept_at_the_old_one() -> None:
+def test_moved_object_is_not_kept_at_old_name() -> None:
     assert standing({1: iatt()}, {FILE: moves("01", "00")}, {0, 1}, None) == (None, only(0))
 
 
-def test_of_two_objects_at_one_name_more_copies_decide_and_of_equally_many_the_first() -> None:
+def test_entry_conflict_goes_to_majority_then_first_replica() -> None:
     found = {0: iatt(), 1: iatt(gfid=OTHER), 2: iatt(gfid=OTHER)}
-    marks = moves("000", "000", "000")
-    each = {FILE: {0: marks[0]}, OTHER: {1: marks[1], 2: marks[2]}}
+    changelogs = moves("000", "000", "000")
+    each = {FILE: {0: changelogs[0]}, OTHER: {1: changelogs[1], 2: changelogs[2]}}
 
     assert standing(found, each, {0, 1, 2}, 2) == (OTHER, only(1, 2))
     del found[2], each[OTHER][2]

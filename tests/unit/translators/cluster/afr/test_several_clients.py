@@ -74,7 +74,7 @@ async def test_reader_without_lock_never_sees_the_hole_of_a_missed_append(stack)
             assert await reader.pread(9, 0) in (b"1", b"12", b"123")
 
 
-async def test_nonblocking_lock_does_not_wait_for_a_silent_writer_of_another_range():
+async def test_nonblocking_lock_ignores_frozen_writer_of_another_range():
     async with shared_mirror() as shared:
         one, two = shared.clients
         await create(one, {"/f": b"old"})

@@ -33,11 +33,11 @@ def commands(problem: Problem) -> list[str]:
     return [" ".join(word for word in remedy.argv[1:] if word != SPEC) for remedy in problem.remedies if remedy.argv]
 
 
-def test_every_reason_has_a_message() -> None:
+def test_every_rejection_reason_has_a_message() -> None:
     assert FACTS.keys() == set(Reject) - {Reject.INCOMPLETE}
 
 
-async def test_a_healthy_mirror_reports_nothing() -> None:
+async def test_healthy_mirror_reports_no_problems() -> None:
     async with mirror_of_stores(await used(2)) as bench:
         assert known(bench) == await investigated(bench) == {}
 
@@ -50,7 +50,7 @@ async def test_mounting_is_suggested_before_accepting_a_blank_replica() -> None:
         assert (await investigated(bench)).keys() == {("b1", Code.MAY_BE_NEWER)}
 
 
-async def test_a_blank_replica_is_not_offered_for_acceptance_while_its_source_is_offline() -> None:
+async def test_accept_is_not_suggested_while_source_is_offline() -> None:
     async with mirror_of_stores([(await used(2))[0], MemoryStore()]) as bench:
         bench.switches[0].turn(False)
         problems = known(bench)
@@ -70,7 +70,7 @@ async def test_reconnecting_the_source_is_suggested_before_forgetting_it() -> No
 
 
 @pytest.mark.parametrize("reason", [Reject.ROLLED_BACK, Reject.SUPERSEDED, Reject.REMOVED])
-async def test_accepting_an_older_disk_comes_with_the_warning_that_deleted_files_return(reason: Reject) -> None:
+async def test_accept_hint_for_older_disk_warns_of_resurrected_files(reason: Reject) -> None:
     first, second = await used(2)
     old = copy.deepcopy(second)
     new = MemoryStore() if reason is Reject.SUPERSEDED else second
@@ -86,7 +86,7 @@ async def test_accepting_an_older_disk_comes_with_the_warning_that_deleted_files
         assert RESURRECTS in problem.remedies[-1].purpose
 
 
-async def test_of_two_unrelated_disks_the_one_with_fewer_files_is_joined_to_the_other() -> None:
+async def test_hint_for_unrelated_disks_joins_the_one_with_fewer_files() -> None:
     small, large = (await used(2))[0], await used(2)
     async with mirror_of_stores(large) as bench:
         await bench.write("more", b"x")
@@ -95,7 +95,7 @@ async def test_of_two_unrelated_disks_the_one_with_fewer_files_is_joined_to_the_
         assert commands((await investigated(bench))["mirror", "mismatched-disks"]) == ["accept --join b0"]
 
 
-async def test_an_outdated_replica_names_the_one_it_needs() -> None:
+async def test_hint_for_outdated_replica_names_required_peer() -> None:
     async with mirror_of_stores(await used(2), self_heal_daemon=True) as bench:
         bench.switches[1].turn(False)
         await bench.write("f", b"x")
@@ -104,18 +104,18 @@ async def test_an_outdated_replica_names_the_one_it_needs() -> None:
         assert commands(known(bench)["b1", "outdated"]) == ["status", "forget b0"]
 
 
-async def test_a_missing_replica_may_be_newer_until_the_others_are_written_without_it() -> None:
+async def test_offline_replica_is_reported_possibly_newer_until_next_write() -> None:
     async with mirror_of_stores(await used(2), off=[1]) as bench:
         assert (await investigated(bench)).keys() == {("b1", Code.MAY_BE_NEWER)}
         await bench.write("f", b"x")
         assert await investigated(bench) == {}
 
 
-async def test_a_replica_that_the_spec_omits_is_reported() -> None:
+async def test_replica_omitted_from_spec_is_reported() -> None:
     async with mirror_of_stores((await used(2))[:1]) as bench:
         assert commands(known(bench)["b1", Code.LEFT_OUT]) == ["forget b1"]
 
 
-async def test_a_new_mirror_waits_for_all_replicas() -> None:
+async def test_new_mirror_with_offline_replica_reports_uninitialized() -> None:
     async with mirror_of_stores(disks(2), off=[1]) as bench:
         assert known(bench).keys() == {("mirror", "uninitialized")}

@@ -51,7 +51,7 @@ DECODED = Superblock(
 )
 
 
-def test_each_field_is_stored_as_it_always_was() -> None:
+def test_superblock_encoding_matches_golden_bytes() -> None:
     assert superblock.encode("m", **attrs.asdict(DECODED, recurse=False)) == GOLDEN
     assert superblock.decode("m", GOLDEN) == DECODED
 
@@ -66,7 +66,7 @@ def test_each_field_is_stored_as_it_always_was() -> None:
         ("replica_rules", ReplicaCounts.parse("", 2).stamp(PENDING), b""),
     ],
 )
-def test_the_other_forms_are_stored_as_they_always_were(name: str, value: object, stored: bytes) -> None:
+def test_empty_and_variant_field_encodings_are_frozen(name: str, value: object, stored: bytes) -> None:
     xattrs = superblock.encode("m", **{name: value})
     assert [*xattrs.values()] == [stored]
     assert getattr(superblock.decode("m", xattrs), name) == value
@@ -78,12 +78,12 @@ def test_every_root_key_is_reserved() -> None:
 
 
 @pytest.mark.parametrize("other", ["n", "m.0", "mm"])
-def test_the_keys_of_another_mirror_are_ignored(other: str) -> None:
+def test_superblock_decode_ignores_keys_of_other_mirrors(other: str) -> None:
     assert superblock.decode(other, GOLDEN) == Superblock()
     assert superblock.identities(GOLDEN, other) == {"m": DECODED.identity}
 
 
-def test_no_value_makes_decoding_fail() -> None:
+def test_superblock_decode_tolerates_malformed_values() -> None:
     assert superblock.decode("m", dict.fromkeys(GOLDEN, 7)) == Superblock()
     assert superblock.decode("m", dict.fromkeys(GOLDEN, b"")) == Superblock()
     for size in range(1, 70):

@@ -299,7 +299,7 @@ async def rename_that_adds_a_replica(stage):
 # --- the test ---------------------------------------------------------------------------------------------------------
 
 
-async def play(name, trace):
+async def record_scenario(name, trace):
     function, replicas, served, options = SCENARIOS[name]
     network, bricks = FarHosts(), {replica: Memory(replica) for replica in replicas}
 
@@ -333,11 +333,11 @@ def golden():
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_the_fops_are_the_recorded_ones(name, monkeypatch):
+def test_fop_sequence_matches_golden_trace(name, monkeypatch):
     trace, lines = Trace(monkeypatch), []
 
     async def main():
-        lines.extend(await play(name, trace))
+        lines.extend(await record_scenario(name, trace))
 
     run(main, seed=1)
     if os.environ.get("REGENERATE"):

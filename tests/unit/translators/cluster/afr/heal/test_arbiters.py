@@ -1,4 +1,4 @@
-"""Fewer copies of some files: the other children have the names, vote, and never give data."""
+"""Per-file replica counts. The remaining children are arbiters: they store the entry and vote, but serve no data."""
 
 import errno
 import os
@@ -24,7 +24,7 @@ PATTERN = "*.pdf:3,*:2"
 
 
 def sizes(bench: Bench, name: str) -> list[int | None]:
-    """What each brick holds at a name of the root; None: it has no such name."""
+    """Return the size of a root entry on each brick, or None where it is missing."""
     found = [brick.store.inodes[ROOT_GFID].names.get(name.encode()) for brick in bench.bricks]
     return [None if inode is None else inode.st.st_size for inode in found]
 
@@ -33,14 +33,14 @@ async def is_healthy(bench: Bench) -> bool:
     return not (await afr_of(bench).pending()).pending
 
 
-async def refused(what: Any) -> int:
+async def errno_of(operation: Any) -> int:
     with pytest.raises(OSError) as error:
-        await what
+        await operation
     assert error.value.errno is not None
     return error.value.errno
 
 
-async def test_every_copy_has_the_name_and_some_have_the_bytes() -> None:
+async def test_pattern_limits_data_replicas_but_all_store_the_entry() -> None:
     async with mirror(4, replicate=PATTERN) as bench:
         await bench.write("x.txt", b"hello")
         await bench.write("y.pdf", b"hello")
@@ -52,12 +52,12 @@ async def test_every_copy_has_the_name_and_some_have_the_bytes() -> None:
         assert await is_healthy(bench)
 
 
-def test_capital_letters_make_no_difference() -> None:
+def test_replicate_patterns_are_case_insensitive() -> None:
     wanted = ReplicaCounts.parse("*.pdf:3,*:2", 4)
     assert [wanted.of(name) for name in (b"a.pdf", b"A.PDF", b"A.PDX")] == [3, 3, 2]
 
 
-async def test_a_person_decides_about_bytes_only_while_a_copy_of_them_is_up() -> None:
+async def test_heal_policy_requires_an_online_data_replica() -> None:
     async with mirror(3, replicate="*:1") as bench:
         await bench.write("f", b"hello")
         gfid = (await bench.find("f")).gfid
@@ -69,7 +69,7 @@ async def test_a_person_decides_about_bytes_only_while_a_copy_of_them_is_up() ->
         assert await bench.read("f") == b"hello"
 
 
-async def test_a_copy_with_bytes_misses_a_write_and_is_healed() -> None:
+async def test_data_replica_is_healed_after_missed_write() -> None:
     async with mirror(4, replicate=PATTERN) as bench:
         await bench.write("x.txt", b"hello")
         with bench.without(0):
@@ -86,7 +86,7 @@ async def test_a_copy_with_bytes_misses_a_write_and_is_healed() -> None:
         assert await is_healthy(bench)
 
 
-async def test_a_stand_in_misses_no_write() -> None:
+async def test_offline_arbiter_is_not_blamed_for_writes() -> None:
     async with mirror(4, replicate=PATTERN) as bench:
         await bench.write("x.txt", b"hello")
         with bench.without(2):
@@ -95,7 +95,7 @@ async def test_a_stand_in_misses_no_write() -> None:
         assert await is_healthy(bench)
 
 
-async def test_a_stand_in_misses_a_new_file_and_gets_only_its_name() -> None:
+async def test_arbiter_heal_creates_missed_file_without_data() -> None:
     async with mirror(4, replicate=PATTERN) as bench:
         with bench.without(2):
             await bench.write("x.txt", b"hello")
@@ -110,28 +110,28 @@ async def test_a_stand_in_misses_a_new_file_and_gets_only_its_name() -> None:
         assert len({str(brick.marks()) for brick in bench.bricks}) == 1
 
 
-async def test_without_the_bytes_there_is_an_error_and_never_an_empty_file() -> None:
+async def test_fops_fail_with_enotconn_when_only_arbiters_are_online() -> None:
     async with mirror(4, replicate=PATTERN, quorum_type="none") as bench:
         await bench.write("x.txt", b"hello")
         fd = await bench.open("x.txt")
         with bench.without(0), bench.without(1):
-            assert await refused(bench.top.readv(bench.call, fd, 10, 0)) == errno.ENOTCONN
-            assert await refused(bench.top.writev(bench.call, fd, b"x", 0)) == errno.ENOTCONN
-            assert await refused(bench.top.fstat(bench.call, fd)) == errno.ENOTCONN
-            assert await refused(bench.find("x.txt")) == errno.ENOTCONN
+            assert await errno_of(bench.top.readv(bench.call, fd, 10, 0)) == errno.ENOTCONN
+            assert await errno_of(bench.top.writev(bench.call, fd, b"x", 0)) == errno.ENOTCONN
+            assert await errno_of(bench.top.fstat(bench.call, fd)) == errno.ENOTCONN
+            assert await errno_of(bench.find("x.txt")) == errno.ENOTCONN
             assert await bench.names() == ["x.txt"]
 
         assert await bench.read("x.txt") == b"hello"
 
 
-async def test_a_stand_in_knows_which_copy_is_old() -> None:
+async def test_arbiter_blame_prevents_use_of_stale_replica() -> None:
     async with mirror(3, replicate="*:2") as bench:
         await bench.write("x.txt", b"hello")
         with bench.without(0):
             await bench.write("x.txt", b"later!")
         with bench.without(1):
-            assert await refused(bench.find("x.txt")) == errno.ENOTCONN
-            assert await refused(bench.write("x.txt", b"oops")) == errno.ENOTCONN
+            assert await errno_of(bench.find("x.txt")) == errno.ENOTCONN
+            assert await errno_of(bench.write("x.txt", b"oops")) == errno.ENOTCONN
             report = await afr_of(bench).heal()
             assert not report.clean
             assert not report.split_brain
@@ -141,7 +141,7 @@ async def test_a_stand_in_knows_which_copy_is_old() -> None:
         assert sizes(bench, "x.txt") == [6, 6, 0]
 
 
-async def test_all_that_would_hold_the_bytes_are_away() -> None:
+async def test_file_created_with_data_replicas_offline_is_stored_everywhere() -> None:
     async with mirror(3, replicate="*:1") as bench:
         with bench.without(0):
             await bench.write("x.txt", b"hello")
@@ -151,7 +151,7 @@ async def test_all_that_would_hold_the_bytes_are_away() -> None:
         assert sizes(bench, "x.txt") == [5, 5, 5]
 
 
-async def test_times_of_writes_are_those_of_a_copy_with_bytes() -> None:
+async def test_mtime_comes_from_data_replica_not_arbiter() -> None:
     async with mirror(3, replicate="*:2") as bench:
         await bench.write("x.txt", b"hello")
         inode = bench.bricks[0].store.inodes[ROOT_GFID].names[b"x.txt"]
@@ -163,7 +163,7 @@ async def test_times_of_writes_are_those_of_a_copy_with_bytes() -> None:
         assert (await bench.find("x.txt")).mtime_ns == inode.st.st_mtime_ns
 
 
-async def test_no_stand_in_answers_a_rename_a_link_or_a_create() -> None:
+async def test_rename_link_and_create_never_report_arbiter_size() -> None:
     async with mirror(3, replicate="*:1") as bench:
         await bench.write("x.txt", b"hello")
         gfid = (await bench.find("x.txt")).gfid
@@ -175,12 +175,12 @@ async def test_no_stand_in_answers_a_rename_a_link_or_a_create() -> None:
         assert (await bench.find("z.txt")).size == 5
 
 
-# --- the number of copies changes ------------------------------------------------------------------------------------
+# --- changing the replica count --------------------------------------------------------------------------------------
 
 
 @asynccontextmanager
-async def opened(stores: list[MemoryStore], pattern: str, off: tuple[int, ...] = ()) -> AsyncIterator[Bench]:
-    """The same disks, and perhaps another pattern."""
+async def open_mirror(stores: list[MemoryStore], pattern: str, off: tuple[int, ...] = ()) -> AsyncIterator[Bench]:
+    """Open a mirror on existing stores with the given replicate pattern."""
     async with mirror_of_stores(stores, off=off, replicate=pattern) as bench:
         await bench.graph.heard_from_all(5)
         yield bench
@@ -188,13 +188,13 @@ async def opened(stores: list[MemoryStore], pattern: str, off: tuple[int, ...] =
 
 async def disks_with(pattern: str, *names: str, count: int = 3) -> list[MemoryStore]:
     stores = [MemoryStore() for _ in range(count)]
-    async with opened(stores, pattern) as bench:
+    async with open_mirror(stores, pattern) as bench:
         for name in names:
             await bench.write(name, b"hello")
     return stores
 
 
-async def test_a_name_that_wants_more_copies_gets_them() -> None:
+async def test_rename_or_link_to_higher_count_pattern_adds_replica() -> None:
     async with mirror(4, replicate=PATTERN) as bench:
         await bench.write("x.txt", b"hello")
         await bench.rename("x.txt", "x.pdf")
@@ -208,7 +208,7 @@ async def test_a_name_that_wants_more_copies_gets_them() -> None:
         assert await is_healthy(bench)
 
 
-async def test_a_copy_that_is_wanted_and_away_gets_its_bytes_later() -> None:
+async def test_offline_arbiter_promoted_by_rename_gets_data_on_heal() -> None:
     async with mirror(4, replicate=PATTERN) as bench:
         await bench.write("x.txt", b"hello")
         with bench.without(2):
@@ -222,7 +222,7 @@ async def test_a_copy_that_is_wanted_and_away_gets_its_bytes_later() -> None:
         assert await is_healthy(bench)
 
 
-async def test_who_missed_that_more_copies_are_wanted_does_not_hide_them() -> None:
+async def test_promoted_replica_is_readable_although_arbiter_missed_promotion() -> None:
     async with mirror(4, replicate=PATTERN) as bench:
         await bench.write("x.txt", b"hello")
         with bench.without(3):
@@ -234,41 +234,41 @@ async def test_who_missed_that_more_copies_are_wanted_does_not_hide_them() -> No
             assert await bench.read("x.pdf") == b"hello"
 
 
-async def test_fewer_copies_are_wanted_and_one_is_away() -> None:
+async def test_surplus_copies_are_kept_while_a_replica_is_offline() -> None:
     stores = await disks_with("*:2", "x.txt")
-    async with opened(stores, "*:1", off=(1,)) as bench:
+    async with open_mirror(stores, "*:1", off=(1,)) as bench:
         report = await afr_of(bench).heal()
 
         assert [item.reason for item in report.pending] == ["surplus copies are kept until b1 is online"]
         assert sizes(bench, "x.txt") == [5, 5, 0]
 
 
-async def test_fewer_copies_are_wanted_and_all_are_there() -> None:
+async def test_heal_drops_surplus_copies_when_all_replicas_are_online() -> None:
     stores = await disks_with("*:2", "x.txt")
-    async with opened(stores, "*:1") as bench:
+    async with open_mirror(stores, "*:1") as bench:
         assert (await afr_of(bench).heal()).clean
         assert sizes(bench, "x.txt") == [5, 0, 0]
         assert await bench.read("x.txt") == b"hello"
         assert not (await afr_of(bench).heal()).healed
 
 
-async def test_the_copy_that_stays_is_healed_before_another_one_goes() -> None:
+async def test_remaining_replica_is_healed_before_surplus_copy_is_dropped() -> None:
     stores = await disks_with("*:2", "x.txt")
-    async with opened(stores, "*:2", off=(0,)) as bench:
+    async with open_mirror(stores, "*:2", off=(0,)) as bench:
         await bench.write("x.txt", b"later!")
-    async with opened(stores, "*:1") as bench:
+    async with open_mirror(stores, "*:1") as bench:
         assert (await afr_of(bench).heal()).clean
         assert sizes(bench, "x.txt") == [6, 0, 0]
         assert await bench.read("x.txt") == b"later!"
 
 
-async def test_more_copies_are_wanted() -> None:
+async def test_heal_adds_copies_after_replica_count_is_raised() -> None:
     stores = await disks_with("*:1", "x.txt", "y.txt")
-    async with opened(stores, "y*:2") as bench:
+    async with open_mirror(stores, "y*:2") as bench:
         assert (await afr_of(bench).heal()).clean
         assert sizes(bench, "x.txt") == [5, 5, 5]
         assert sizes(bench, "y.txt") == [5, 5, 0]
-    async with opened(stores, "") as bench:
+    async with open_mirror(stores, "") as bench:
         assert (await afr_of(bench).heal()).clean
         assert sizes(bench, "y.txt") == [5, 5, 5]
         assert not any(bench.marks())
@@ -289,7 +289,7 @@ async def test_more_copies_are_wanted() -> None:
         ("arbiter-count 1\n  option known-children off\n  option replicate *:1", "already an arbiter", "*:3"),
     ],
 )
-def test_what_cannot_be_done_is_refused_with_what_to_write(options: str, wrong: str, hint: str) -> None:
+def test_invalid_replica_count_options_are_rejected_with_hint(options: str, wrong: str, hint: str) -> None:
     bricks = "".join(f"volume {name}\n  type storage/memory\nend-volume\n" for name in "abc")
     spec = parse(f"{bricks}volume m\n  type cluster/afr\n  option {options}\n  subvolumes a b c\nend-volume\n")
     with pytest.raises(SpecError) as caught:
@@ -300,7 +300,7 @@ def test_what_cannot_be_done_is_refused_with_what_to_write(options: str, wrong: 
     assert all(problem.position is not None for problem in caught.value.problems)
 
 
-async def test_a_pattern_that_asks_for_every_copy_changes_nothing() -> None:
+async def test_pattern_with_full_replica_count_creates_no_arbiters() -> None:
     async with mirror(3, replicate="*:3") as bench:
         await bench.write("x.txt", b"hello")
 
@@ -308,14 +308,14 @@ async def test_a_pattern_that_asks_for_every_copy_changes_nothing() -> None:
         assert not any(bench.marks())
 
 
-# --- disks that are replaced or lost ---------------------------------------------------------------------------------
+# --- replaced and lost disks -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("replaced", range(3))
-async def test_a_replaced_disk_gets_what_it_is_to_hold(replaced: int) -> None:
+async def test_replaced_disk_is_refilled_according_to_pattern(replaced: int) -> None:
     stores = await disks_with("y*:3,*:2", "x.txt", "y.txt")
     stores[replaced] = MemoryStore()
-    async with opened(stores, "y*:3,*:2") as bench:
+    async with open_mirror(stores, "y*:3,*:2") as bench:
         assert await bench.read("x.txt") == b"hello"
         await afr_of(bench).accept(f"b{replaced}")
         assert (await afr_of(bench).heal()).clean
@@ -325,15 +325,15 @@ async def test_a_replaced_disk_gets_what_it_is_to_hold(replaced: int) -> None:
         assert await is_healthy(bench)
 
 
-async def test_the_only_disk_with_the_bytes_is_replaced_and_no_file_is_empty() -> None:
+async def test_replacing_only_data_replica_yields_split_brain_not_empty_files() -> None:
     stores = await disks_with("*:1", "x.txt", "y.txt")
     stores[0] = MemoryStore()
-    async with opened(stores, "*:1") as bench:
+    async with open_mirror(stores, "*:1") as bench:
         await afr_of(bench).accept("b0")
         report = await afr_of(bench).heal()
 
         assert len(report.split_brain) == 2
-        assert await refused(bench.read("x.txt")) == errno.EIO
+        assert await errno_of(bench.read("x.txt")) == errno.EIO
         await afr_of(bench).heal((await bench.find("y.txt")).gfid, policy=Policy(source="b0"))
         assert await bench.read("y.txt") == b""
         await bench.unlink("x.txt")
@@ -343,9 +343,9 @@ async def test_the_only_disk_with_the_bytes_is_replaced_and_no_file_is_empty() -
         assert await is_healthy(bench)
 
 
-async def test_a_disk_is_forgotten_and_the_next_one_takes_its_place() -> None:
+async def test_arbiter_is_promoted_when_data_replica_is_forgotten() -> None:
     stores = await disks_with("*:2", "x.txt")
-    async with opened(stores, "*:2", off=(0,)) as bench:
+    async with open_mirror(stores, "*:2", off=(0,)) as bench:
         await afr_of(bench).take_out("b0")
     switches = [Switch(f"b{number}", (Memory(f"m{number}", store=stores[number]),)) for number in (1, 2)]
     top = Afr("mirror", switches, replicate="*:2", self_heal_daemon=False)
@@ -357,7 +357,7 @@ async def test_a_disk_is_forgotten_and_the_next_one_takes_its_place() -> None:
         assert sizes(bench, "x.txt") == [5, 5]
 
 
-async def test_a_write_to_a_file_that_a_heal_has_just_made_goes_to_no_stand_in() -> None:
+async def test_write_to_entry_created_by_heal_skips_arbiter() -> None:
     async with mirror(3, replicate="*:2") as bench:
         with bench.without(1):
             await bench.write("x.txt", b"hello")
@@ -370,9 +370,9 @@ async def test_a_write_to_a_file_that_a_heal_has_just_made_goes_to_no_stand_in()
         assert sizes(bench, "x.txt") == [11, 11, 0]
 
 
-async def test_a_wanted_copy_is_pending_if_the_quorum_is_lost_during_the_heal() -> None:
+async def test_added_copy_stays_pending_if_heal_loses_quorum() -> None:
     stores = await disks_with("*:1", "x.txt")
-    async with opened(stores, "*:2") as bench:
+    async with open_mirror(stores, "*:2") as bench:
         gate = Gate(bench.switches[0], "setxattr")  # the heal records that replica counts are changing
 
         async def heal() -> None:

@@ -1,4 +1,4 @@
-"""A heal ends in a report, whatever happens to the replicas or the tree meanwhile."""
+"""A heal returns a report, whatever happens to the replicas or the tree while it runs."""
 
 import stat
 
@@ -16,7 +16,7 @@ from volgraph.translators.cluster.afr.quorum import Copy, standing
 
 
 @pytest.mark.parametrize("at", range(20))
-def test_a_replica_that_goes_offline_right_after_its_return_breaks_no_heal(at):
+def test_heal_succeeds_after_replica_disconnects_right_after_reconnecting(at):
     async def main():
         a, b = (FaultInjector(name, [Memory(f"{name}-disk")]) for name in "ab")
         async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as vol:
@@ -46,7 +46,7 @@ def test_a_replica_that_goes_offline_right_after_its_return_breaks_no_heal(at):
 
 @pytest.mark.parametrize("steps", [1, 2, 3])
 @pytest.mark.parametrize("seed", range(4))
-def test_counting_replicas_tolerates_a_directory_that_is_removed_meanwhile(seed, steps):
+def test_replica_count_heal_tolerates_concurrent_rmdir(seed, steps):
     async def main():
         mirror = Afr("mirror", [Memory(name) for name in "abc"], replicate="*:2", self_heal_daemon=False)
         async with volgraph.open(mirror, seams=simulated(seed)) as vol:
@@ -71,15 +71,15 @@ def test_counting_replicas_tolerates_a_directory_that_is_removed_meanwhile(seed,
     anyio.run(main)
 
 
-def test_the_voters_for_an_entry_can_be_put_into_a_set():
-    """The healer does that in a directory with a dirty flag and journal entries."""
+def test_entry_vote_result_is_hashable():
+    """The healer puts the results into a set for a directory with a dirty flag and journal entries."""
     file = Iatt(Gfid(b"the file's gfid."), Stat(stat.S_IFREG | 0o644, 1))
     copies = {file.gfid: {0: Copy(file, Changelog([NONE, NONE]))}}
     assert {standing({0: file}, copies, [0, 1], None)} == {(file.gfid, frozenset([0]))}
 
 
 @pytest.mark.parametrize("background", [False, True])
-def test_a_replica_beyond_the_laggard_timeout_is_healed(background):
+def test_replica_slower_than_laggard_timeout_is_healed(background):
     async def main():
         async with empty_tree() as tree:
             far = await tree.serve(Memory("far"))
@@ -100,7 +100,7 @@ def test_a_replica_beyond_the_laggard_timeout_is_healed(background):
     run(main, seed=1)
 
 
-def test_progress_counts_only_what_was_healed():
+def test_heal_progress_excludes_pending_objects():
     async def main():
         a, b, c = (FaultInjector(name, [Memory(f"{name}-disk")]) for name in "abc")
         mirror, done = Afr("m", [a, b, c], self_heal_daemon=False), []

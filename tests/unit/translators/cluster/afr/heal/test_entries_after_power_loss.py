@@ -1,4 +1,4 @@
-"""What a loss of power has undone on one copy does not come back through it: neither to readers nor by a heal."""
+"""Neither reads nor heals resurrect the old state of a replica that a power loss has rolled back."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Change = Callable[[Bench], Awaitable[object]]
 
 @asynccontextmanager
 async def synced_mirror(strict: bool = False) -> AsyncIterator[Bench]:
-    """On the disks of all copies are: an empty file f, a file g, and a directory d with a file in it."""
+    """Yield a mirror with an empty file f, a file g and a non-empty directory d, synced on all replicas."""
     bricks = [Memory(f"m{number}") for number in range(3)]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     async with Graph(Afr("mirror", switches, strict_reads=strict, **QUIET)) as graph:
@@ -49,7 +49,7 @@ async def rename(bench: Bench) -> None:
 
 
 async def replace(bench: Bench) -> None:
-    """What stands in the place of f has nothing in common with it."""
+    """Replace f with an unrelated file."""
     await bench.rename("g", "f")
 
 
@@ -63,7 +63,7 @@ async def remove_directory(bench: Bench) -> None:
 
 
 async def rename_twice(bench: Bench) -> None:
-    """Another file gets the name, and goes as well."""
+    """Rename f, reuse its name for another file, and rename that as well."""
     await bench.rename("f", "g")
     await bench.write("f", b"a second file")
     with bench.without(LOSER):
@@ -71,7 +71,7 @@ async def rename_twice(bench: Bench) -> None:
 
 
 async def names_seen(bench: Bench) -> dict[str, Gfid]:
-    """What lookups find, of all names that were ever there."""
+    """Look up every name that the tests use, and return the gfids of those that exist."""
     found = {}
     for name in ("f", "g", "new", "d", "d/f", "d/inside"):
         with suppress(FileNotFoundError):
@@ -80,40 +80,40 @@ async def names_seen(bench: Bench) -> dict[str, Gfid]:
 
 
 @pytest.mark.parametrize("strict", [False, True], ids=["", "strict"])
-@pytest.mark.parametrize("away", [False, True], ids=["took the change", "missed the change"])
+@pytest.mark.parametrize("offline", [False, True], ids=["took the change", "missed the change"])
 @pytest.mark.parametrize("change", [remove, rename, replace, move, remove_directory, rename_twice])
-async def test_a_name_that_was_taken_away_does_not_come_back(change: Change, away: bool, strict: bool) -> None:
+async def test_power_loss_does_not_resurrect_removed_entry(change: Change, offline: bool, strict: bool) -> None:
     async with synced_mirror(strict) as bench:
         fd = await bench.open("f")
         await bench.top.writev(bench.call, fd, b"not on the disks", 0)
         await bench.top.flush(bench.call, fd)
         bench.top.release(fd)
-        if away:
+        if offline:
             bench.switches[LOSER].turn(False)
         await change(bench)
-        there = await names_seen(bench)
+        expected = await names_seen(bench)
         bench.switches[LOSER].turn(True)
 
         lose_power(bench, LOSER)
 
         assert bench.bricks[LOSER].image().keys() == {"/", "/f", "/g", "/d", "/d/inside"}
         marks = bench.marks()
-        if not strict:  # strict reads need two trusted copies
+        if not strict:  # strict reads need two trusted replicas
             with bench.without(1):  # nothing can be healed meanwhile
-                assert await names_seen(bench) == there
-        assert await names_seen(bench) == there
-        assert await bench.names() == sorted(name for name in there if "/" not in name)
-        assert bench.marks() == marks, "readers have put something on record"
+                assert await names_seen(bench) == expected
+        assert await names_seen(bench) == expected
+        assert await bench.names() == sorted(name for name in expected if "/" not in name)
+        assert bench.marks() == marks, "reads changed the changelog"
         for full in (False, True):
             report = await afr_of(bench).heal(full=full)
             assert report.clean, report
-            assert await names_seen(bench) == there
+            assert await names_seen(bench) == expected
         assert bench.images_equal()
         assert not any(bench.marks())
 
 
-async def write_on_and_lose_power(bench: Bench) -> Fd:
-    """One copy of g misses the last write, and then loses the one before. The file stays open."""
+async def write_and_lose_power(bench: Bench) -> Fd:
+    """Make one replica of g miss the last write and lose the previous one. Return the open fd."""
     fd = await bench.open("g")
     await bench.top.writev(bench.call, fd, b"newer and longer", 0)
     with bench.without(LOSER):
@@ -123,10 +123,10 @@ async def write_on_and_lose_power(bench: Bench) -> Fd:
     return fd
 
 
-async def test_bytes_that_were_lost_are_not_taken_for_those_of_a_person() -> None:
-    """What a person wrote would be kept beside the file."""
+async def test_lost_write_is_not_mistaken_for_out_of_band_edit() -> None:
+    """An out-of-band edit would be saved as a conflict copy."""
     async with synced_mirror() as bench:
-        await write_on_and_lose_power(bench)
+        await write_and_lose_power(bench)
         assert bench.bricks[LOSER].image()["/g"].content == b"other"
 
         assert (await afr_of(bench).heal(full=True)).clean
@@ -136,10 +136,10 @@ async def test_bytes_that_were_lost_are_not_taken_for_those_of_a_person() -> Non
         assert await bench.read("g") == b"lastr and longer"
 
 
-async def test_a_file_is_written_on_with_a_copy_that_lost_its_last_bytes() -> None:
-    """It counts towards the quorum like any copy that waits for its heal. No heal comes while another copy is away."""
+async def test_replica_that_lost_writes_counts_towards_write_quorum() -> None:
+    """It counts like any replica with a pending heal. No heal can run while another replica is offline."""
     async with synced_mirror() as bench:
-        fd = await write_on_and_lose_power(bench)
+        fd = await write_and_lose_power(bench)
 
         with bench.without(1):
             assert (await bench.top.writev(bench.call, fd, b"more", 16)).count == 4
@@ -150,8 +150,8 @@ async def test_a_file_is_written_on_with_a_copy_that_lost_its_last_bytes() -> No
         assert await bench.read("g") == b"lastr and longermore"
 
 
-async def test_a_name_that_only_a_suspect_has_yet_is_found() -> None:
-    """The others were away when it was made, and the suspect says so."""
+async def test_entry_only_on_suspect_replica_is_readable_and_healed() -> None:
+    """The suspect replica blames the other one, which was offline when the file was created."""
     bricks = [Memory(f"m{number}") for number in range(2)]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     async with Graph(Afr("mirror", switches, quorum_type="none", **QUIET)) as graph:
@@ -168,9 +168,9 @@ async def test_a_name_that_only_a_suspect_has_yet_is_found() -> None:
 
 
 @asynccontextmanager
-async def with_a_deleted_file(folder: Path) -> AsyncIterator[tuple[Bench, Path]]:
-    """A mirror of directories. The third has lost its power, and with it the removal of f. Yields that directory."""
-    disks = [folder / name for name in "abc"]
+async def with_a_deleted_file(root: Path) -> AsyncIterator[tuple[Bench, Path]]:
+    """Yield a posix mirror and the directory of its third brick, where a power loss has undone the unlink of f."""
+    disks = [root / name for name in "abc"]
     for disk in disks:
         disk.mkdir()
     bricks = [Posix(f"p{number}", directory=str(disk)) for number, disk in enumerate(disks)]
@@ -188,11 +188,11 @@ async def with_a_deleted_file(folder: Path) -> AsyncIterator[tuple[Bench, Path]]
         yield bench, disks[LOSER]
 
 
-@pytest.mark.parametrize("looks", [False, True])
-async def test_what_a_person_puts_on_a_suspect_disk_stays(tmp_path: Path, looks: bool) -> None:
+@pytest.mark.parametrize("lookup_first", [False, True])
+async def test_heal_keeps_file_added_out_of_band_to_suspect_replica(tmp_path: Path, lookup_first: bool) -> None:
     async with with_a_deleted_file(tmp_path) as (bench, disk):
         (disk / "photo").write_bytes(b"by hand")
-        if looks:
+        if lookup_first:
             with pytest.raises(FileNotFoundError):
                 await bench.top.lookup(bench.requesting(), await bench.loc("photo"))
             assert await bench.names() == []

@@ -1,4 +1,4 @@
-"""An object that is moved between two directories has one place, even where only one of them was told of it."""
+"""An object moved between directories has exactly one location, even if only one directory recorded the move."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def iatt(gfid: Gfid) -> Iatt:
 
 
 def copies(children: Collection[int], blame: dict[int, Collection[int]] | None = None) -> dict[int, Copy]:
-    """The copies of one object on these children; `blame`: who says of whom that it missed a move."""
+    """Return one object's copies on `children`. `blame` maps a child to those that it blames for missing a move."""
     blame = blame or {}
     size = max(children) + 1
     return {
@@ -37,16 +37,16 @@ def copies(children: Collection[int], blame: dict[int, Collection[int]] | None =
     }
 
 
-def groups(children: Collection[int]) -> Iterator[tuple[int, ...]]:
+def subsets(children: Collection[int]) -> Iterator[tuple[int, ...]]:
     return chain.from_iterable(combinations(sorted(children), size) for size in range(len(children) + 1))
 
 
-def stands(here: Collection[int], wherever: dict[int, Copy], voters: Collection[int]) -> bool:
-    """Does the object stand at a name where these voters have it, and nobody has anything else?"""
+def wins_entry(here: Collection[int], object_copies: dict[int, Copy], voters: Collection[int]) -> bool:
+    """Return whether the object wins an entry that it occupies on `here` and that is absent elsewhere."""
     found = {child: iatt(MOVED) for child in here if child in voters}
     if not found:
         return False
-    gfid, by = standing(found, {MOVED: wherever}, voters, None)
+    gfid, by = standing(found, {MOVED: object_copies}, voters, None)
     assert by <= set(voters)
     assert gfid is None or by <= set(here)
     return gfid == MOVED
@@ -55,7 +55,7 @@ def stands(here: Collection[int], wherever: dict[int, Copy], voters: Collection[
 # --- the rule --------------------------------------------------------------------------------------------------------
 
 
-def test_nobody_knows_a_place_where_nothing_is_said_of_moves_or_two_contradict_each_other() -> None:
+def test_absent_or_mutual_move_blame_gives_no_location_authority() -> None:
     assert knowing(copies({0, 1}), None) == frozenset()
     missed_link = copies({0, 1})
     missed_link[0].record.pending[1] = (0, 0, 1)
@@ -66,108 +66,109 @@ def test_nobody_knows_a_place_where_nothing_is_said_of_moves_or_two_contradict_e
 
 
 @pytest.mark.parametrize("count", [2, 3, 4])
-def test_an_object_stands_at_one_of_two_places_whoever_moved_it_and_whoever_said_so(count: int) -> None:
-    """Both directories are in doubt on all copies."""
+def test_moved_object_resolves_to_exactly_one_location(count: int) -> None:
+    """Both directories are in doubt on all replicas."""
     everyone = set(range(count))
-    for new in groups(everyone):
+    for new in subsets(everyone):
         old = everyone - set(new)
-        for witnesses in groups(new):
-            wherever = copies(everyone, dict.fromkeys(witnesses, old))
+        for witnesses in subsets(new):
+            object_copies = copies(everyone, dict.fromkeys(witnesses, old))
 
-            assert stands(old, wherever, everyone) != stands(new, wherever, everyone), (new, witnesses)
+            assert wins_entry(old, object_copies, everyone) != wins_entry(new, object_copies, everyone), (
+                new,
+                witnesses,
+            )
             if witnesses:
-                assert stands(new, wherever, everyone), (new, witnesses)
+                assert wins_entry(new, object_copies, everyone), (new, witnesses)
 
 
 @pytest.mark.parametrize("count", [2, 3, 4])
-def test_where_the_new_directory_was_told_the_old_one_agrees(count: int) -> None:
-    """It is told after the object: so its sources are some of those that have said who missed the move."""
+def test_old_entry_loses_once_new_directory_recorded_the_move(count: int) -> None:
+    """The directory's post-op follows the object's, so its sources are among the replicas that recorded move blame."""
     everyone = set(range(count))
-    for new in groups(everyone):
+    for new in subsets(everyone):
         old = everyone - set(new)
-        for witnesses in filter(None, groups(new)):
-            assert not old or not stands(old, copies(everyone, dict.fromkeys(witnesses, old)), everyone)
+        for witnesses in filter(None, subsets(new)):
+            assert not old or not wins_entry(old, copies(everyone, dict.fromkeys(witnesses, old)), everyone)
 
 
-def test_a_moved_object_displaces_what_stood_at_its_new_name() -> None:
-    """The first child missed a rename over another object, which it has still."""
+def test_object_with_move_blame_displaces_rename_target() -> None:
+    """The first child missed a rename over another object, and still has that object."""
     found = {0: iatt(OTHER), 1: iatt(MOVED)}
 
-    told = {OTHER: copies({0}), MOVED: copies({0, 1}, {1: {0}})}
-    untold = {OTHER: copies({0}), MOVED: copies({0, 1})}
+    blamed = {OTHER: copies({0}), MOVED: copies({0, 1}, {1: {0}})}
+    unblamed = {OTHER: copies({0}), MOVED: copies({0, 1})}
 
-    assert standing(found, told, {0, 1}, None) == (MOVED, frozenset({1}))
-    assert standing(found, untold, {0, 1}, None) == (OTHER, frozenset({0}))
+    assert standing(found, blamed, {0, 1}, None) == (MOVED, frozenset({1}))
+    assert standing(found, unblamed, {0, 1}, None) == (OTHER, frozenset({0}))
 
 
-def test_what_moved_away_leaves_its_name_to_what_more_copies_have() -> None:
+def test_entry_vacated_by_move_goes_to_other_replicas_object() -> None:
     found = {0: iatt(MOVED), 1: iatt(OTHER)}
     moved = copies({0, 1}, {1: {0}})
 
     assert standing(found, {OTHER: copies({1}), MOVED: moved}, {0, 1}, None) == (OTHER, frozenset({1}))
 
 
-def test_a_copy_that_has_no_vote_decides_nothing() -> None:
+def test_move_blame_from_non_voter_is_ignored() -> None:
     found = {0: iatt(MOVED)}
 
     assert standing(found, {MOVED: copies({0, 1}, {1: {0}})}, {0}, None) == (MOVED, frozenset({0}))
 
 
-# --- the rule at work ------------------------------------------------------------------------------------------------
+# --- the rule in a mirror --------------------------------------------------------------------------------------------
 
 
-async def told_half(bench: Bench, lacking: int, old: str, new: str) -> None:
-    """Move it; `lacking` misses that, and the connection to the other copy breaks once one directory was told."""
-    told: list[str] = []
+async def half_recorded_rename(bench: Bench, lacking: int, old: str, new: str) -> None:
+    """Rename without replica `lacking`, and disconnect the other replica after the post-op of one directory."""
+    fops: list[str] = []
 
     def refuse(name: str, args: tuple[object, ...]) -> OSError | None:
-        if name == "xattrop" and told:
-            told.append(name)
-        return fail(errno.ENOTCONN) if len(told) == 4 else None
+        if name == "xattrop" and fops:
+            fops.append(name)
+        return fail(errno.ENOTCONN) if len(fops) == 4 else None
 
     def renaming(name: str, args: tuple[object, ...]) -> OSError | None:
         if name == "rename":
-            told.append(name)
+            fops.append(name)
         return refuse(name, args)
 
     bench.switches[lacking].refuse = lambda name, args: fail(errno.ENOTCONN) if name == "rename" else None
     bench.switches[1 - lacking].refuse = renaming
     with pytest.raises(OSError):
         await bench.rename(old, new)
-    assert told == ["rename", "xattrop", "xattrop", "xattrop"]
-    for switch in bench.switches:  # whose locks go with their connections
+    assert fops == ["rename", "xattrop", "xattrop", "xattrop"]
+    for switch in bench.switches:  # disconnecting releases the locks
         switch.refuse = lambda name, args: None
         switch.turn(False)
     for switch in bench.switches:
         switch.turn(True)
 
 
-async def a_file_or_directory(bench: Bench, what: str) -> None:
+async def create_source(bench: Bench, kind: str) -> None:
     await bench.mkdir("from")
     await bench.mkdir("to")
-    await (bench.write("from/old", b"x") if what == "file" else bench.mkdir("from/old"))
+    await (bench.write("from/old", b"x") if kind == "file" else bench.mkdir("from/old"))
 
 
-async def places(bench: Bench) -> list[str]:
+async def locations(bench: Bench) -> list[str]:
     return [f"from/{name}" for name in await bench.names("from")] + [f"to/{name}" for name in await bench.names("to")]
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("lacking", [0, 1])
-@pytest.mark.parametrize("what", ["file", "directory"])
-async def test_a_move_that_only_the_new_directory_was_told_of_is_seen_and_healed_as_done(
-    what: str, lacking: int
-) -> None:
+@pytest.mark.parametrize("kind", ["file", "directory"])
+async def test_half_recorded_move_is_visible_and_healed_as_complete(kind: str, lacking: int) -> None:
     async with mirror() as bench:
-        await a_file_or_directory(bench, what)
-        await told_half(bench, lacking, "from/old", "to/new")
+        await create_source(bench, kind)
+        await half_recorded_rename(bench, lacking, "from/old", "to/new")
 
         await bench.find("to/new")
         with pytest.raises(FileNotFoundError):
             await bench.find("from/old")
         report = await afr_of(bench).heal()
         assert report.clean, report
-        assert await places(bench) == ["to/new"]
+        assert await locations(bench) == ["to/new"]
         assert bench.images_equal()
         assert not any(bench.marks())
 
@@ -175,25 +176,25 @@ async def test_a_move_that_only_the_new_directory_was_told_of_is_seen_and_healed
 @pytest.mark.anyio
 @pytest.mark.parametrize("lacking", [0, 1])
 @pytest.mark.parametrize("first", ["from", "to"])
-async def test_directories_healed_one_by_one_agree_on_where_a_moved_file_stands(first: str, lacking: int) -> None:
+async def test_directories_healed_separately_agree_on_moved_file_location(first: str, lacking: int) -> None:
     async with mirror() as bench:
-        await a_file_or_directory(bench, "file")
-        await told_half(bench, lacking, "from/old", "to/new")
+        await create_source(bench, "file")
+        await half_recorded_rename(bench, lacking, "from/old", "to/new")
 
         for path in (first, "from", "to", first):
             await afr_of(bench).heal((await bench.find(path)).gfid)
         assert any(key.endswith(MOVED_SUFFIX) for keys in bench.marks() for key in keys)
         assert (await afr_of(bench).heal()).clean
-        assert await places(bench) == ["to/new"]
+        assert await locations(bench) == ["to/new"]
         assert bench.images_equal()
         assert not any(bench.marks())
 
 
 @pytest.mark.anyio
-async def test_what_is_said_of_a_move_stays_while_a_directory_cannot_be_healed() -> None:
+async def test_move_blame_persists_while_directory_heal_fails() -> None:
     async with mirror() as bench:
-        await a_file_or_directory(bench, "file")
-        await told_half(bench, 0, "from/old", "to/new")
+        await create_source(bench, "file")
+        await half_recorded_rename(bench, 0, "from/old", "to/new")
         gfid = (await bench.find("from")).gfid
         bench.switches[0].refuse = lambda name, args: (
             fail(errno.EIO) if name in ("unlink", "rename") and args[1].parent == gfid else None
@@ -204,15 +205,15 @@ async def test_what_is_said_of_a_move_stays_while_a_directory_cannot_be_healed()
 
         bench.switches[0].refuse = lambda name, args: None
         assert (await afr_of(bench).heal()).clean
-        assert await places(bench) == ["to/new"]
+        assert await locations(bench) == ["to/new"]
         assert not any(bench.marks())
 
 
 @pytest.mark.anyio
-async def test_a_moved_file_that_was_removed_since_leaves_nothing_to_take_back() -> None:
+async def test_heal_clears_changelog_of_file_moved_then_unlinked() -> None:
     async with mirror() as bench:
-        await a_file_or_directory(bench, "file")
-        await told_half(bench, 0, "from/old", "to/new")
+        await create_source(bench, "file")
+        await half_recorded_rename(bench, 0, "from/old", "to/new")
         with bench.without(0):
             await bench.unlink("to/new")
 
@@ -223,24 +224,24 @@ async def test_a_moved_file_that_was_removed_since_leaves_nothing_to_take_back()
 
 
 @pytest.mark.anyio
-async def test_applications_see_nothing_of_what_is_said_of_moves() -> None:
+async def test_applications_cannot_list_or_set_move_blame_xattrs() -> None:
     async with mirror() as bench:
-        await a_file_or_directory(bench, "file")
-        await told_half(bench, 0, "from/old", "to/new")
-        place = await bench.loc("to/new")
-        place.gfid = (await bench.find("to/new")).gfid
+        await create_source(bench, "file")
+        await half_recorded_rename(bench, 0, "from/old", "to/new")
+        loc = await bench.loc("to/new")
+        loc.gfid = (await bench.find("to/new")).gfid
 
         assert any(key.endswith(MOVED_SUFFIX) for keys in bench.marks() for key in keys)
-        listed = (await bench.top.getxattr(bench.call, place, None)).values
+        listed = (await bench.top.getxattr(bench.call, loc, None)).values
         assert not [key for key in listed if key.startswith("trusted.afr.")]
         with pytest.raises(PermissionError):
-            await bench.top.setxattr(bench.call, place, {f"trusted.afr.b0{MOVED_SUFFIX}": b"x" * 12})
+            await bench.top.setxattr(bench.call, loc, {f"trusted.afr.b0{MOVED_SUFFIX}": b"x" * 12})
 
 
 @pytest.mark.anyio
-async def test_nothing_is_said_of_a_move_once_both_directories_are_told() -> None:
+async def test_move_blame_is_cleared_once_both_directories_record_move() -> None:
     async with mirror() as bench:
-        await a_file_or_directory(bench, "file")
+        await create_source(bench, "file")
         bench.switches[0].turn(False)
         await bench.rename("from/old", "to/new")
 
@@ -249,9 +250,9 @@ async def test_nothing_is_said_of_a_move_once_both_directories_are_told() -> Non
 
 
 @pytest.mark.anyio
-async def test_a_lookup_settles_a_moved_directory_although_a_replica_returns_meanwhile() -> None:
+async def test_moved_directory_is_repaired_despite_concurrent_replica_reconnect() -> None:
     async with mirror(3, quorum_type="auto") as bench:
-        await a_file_or_directory(bench, "directory")
+        await create_source(bench, "directory")
         to, moved = (await bench.find("to")).gfid, (await bench.find("from/old")).gfid
         with bench.without(0):
             await bench.rename("from/old", "to/new")

@@ -1,4 +1,4 @@
-"""Healing: a copy that missed something becomes equal to one that did not."""
+"""Basic heals: a stale replica becomes equal to a good one."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ from volgraph.translators.cluster.afr.heal.service import PAUSE_SECONDS, PAUSE_S
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
-async def all_healed(bench: Bench) -> None:
-    """All children on, heal, and nothing may be left."""
+async def heal_all(bench: Bench) -> None:
+    """Bring all children online, heal, and assert that nothing remains."""
     bench.all_on()
     await healed(bench)
     assert (await afr_of(bench).heal()).healed == []
 
 
-@pytest.mark.parametrize("away", [0, 1])
-async def test_a_rewritten_file_is_copied_whole(away: int) -> None:
+@pytest.mark.parametrize("offline", [0, 1])
+async def test_heal_replaces_contents_of_rewritten_file(offline: int) -> None:
     async with mirror() as bench:
         await bench.write("f", b"a longer old content")
-        bench.switches[away].turn(False)
+        bench.switches[offline].turn(False)
         await bench.write("f", b"new")
 
-        await all_healed(bench)
-        assert bench.bricks[away].image()["/f"].content == b"new"
+        await heal_all(bench)
+        assert bench.bricks[offline].image()["/f"].content == b"new"
 
 
-async def test_names_made_and_removed_meanwhile_are_made_and_removed() -> None:
+async def test_heal_replays_missed_creates_removals_and_renames() -> None:
     async with mirror() as bench:
         await bench.mkdir("gone")
         await bench.write("gone/inside", b"x")
@@ -52,10 +52,10 @@ async def test_names_made_and_removed_meanwhile_are_made_and_removed() -> None:
         await bench.rename("kept/old", "new/moved")
         await bench.top.symlink(bench.requesting(), b"deep/f", await bench.loc("new/link"), 0)
 
-        await all_healed(bench)
+        await heal_all(bench)
 
 
-async def test_a_directory_renamed_meanwhile_stands_only_at_its_new_place() -> None:
+async def test_heal_moves_directory_renamed_during_outage() -> None:
     async with mirror() as bench:
         for path in ("a", "b", "a/d"):
             await bench.mkdir(path)
@@ -64,10 +64,10 @@ async def test_a_directory_renamed_meanwhile_stands_only_at_its_new_place() -> N
         await bench.rename("a/d", "b/e")
         await bench.write("b/e/f", b"changed")
 
-        await all_healed(bench)
+        await heal_all(bench)
 
 
-async def test_attributes_set_meanwhile_are_set() -> None:
+async def test_heal_applies_missed_mode_owner_and_xattr_changes() -> None:
     async with mirror() as bench:
         await bench.write("f", b"x")
         loc = Loc((await bench.find("f")).gfid)
@@ -77,10 +77,10 @@ async def test_attributes_set_meanwhile_are_set() -> None:
         await bench.top.setxattr(bench.call, loc, {"user.new": b"2"})
         await bench.top.removexattr(bench.call, loc, "user.old")
 
-        await all_healed(bench)
+        await heal_all(bench)
 
 
-async def test_a_file_replaced_by_a_directory_meanwhile_becomes_one() -> None:
+async def test_heal_replaces_file_with_directory_of_same_name() -> None:
     async with mirror() as bench:
         await bench.write("n", b"x")
         bench.switches[0].turn(False)
@@ -88,10 +88,10 @@ async def test_a_file_replaced_by_a_directory_meanwhile_becomes_one() -> None:
         await bench.mkdir("n")
         await bench.write("n/f", b"y")
 
-        await all_healed(bench)
+        await heal_all(bench)
 
 
-async def test_a_short_write_on_the_sink_leaves_the_blame() -> None:
+async def test_failed_write_on_sink_keeps_blame() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
         with bench.without(1):
@@ -104,8 +104,8 @@ async def test_a_short_write_on_the_sink_leaves_the_blame() -> None:
         assert await bench.read("f") == b"new and longer"
 
 
-async def test_a_file_changed_on_one_copy_and_deleted_on_the_other_stands_on_both() -> None:
-    """Nobody has removed what is there now."""
+async def test_heal_keeps_file_modified_on_one_replica_deleted_on_other() -> None:
+    """The unlink removed an earlier version, not the current contents."""
     async with mirror() as bench:
         await bench.write("f", b"x")
         with bench.without(1):
@@ -119,7 +119,7 @@ async def test_a_file_changed_on_one_copy_and_deleted_on_the_other_stands_on_bot
         assert await bench.read("f") == b"precious"
 
 
-async def test_the_healer_wakes_by_itself_when_a_child_comes_back() -> None:
+async def test_background_heal_starts_when_replica_reconnects() -> None:
     async with mirror(self_heal_daemon=True) as bench:
         await bench.write("f", b"old")
         with bench.without(1):
@@ -130,7 +130,7 @@ async def test_the_healer_wakes_by_itself_when_a_child_comes_back() -> None:
         assert bench.marks() == [{}, {}]
 
 
-async def test_three_copies_heal_from_the_two_that_agree() -> None:
+async def test_third_replica_is_healed_from_two_good_ones() -> None:
     async with mirror(3) as bench:
         await bench.mkdir("d")
         await bench.write("d/f", b"old")
@@ -138,32 +138,32 @@ async def test_three_copies_heal_from_the_two_that_agree() -> None:
         await bench.write("d/f", b"new")
         await bench.write("d/g", b"more")
 
-        await all_healed(bench)
+        await heal_all(bench)
 
 
-# --- by itself -------------------------------------------------------------------------------------------------------
+# --- background heal -------------------------------------------------------------------------------------------------
 
 
-async def missed_by_a_copy(one: Person, sick: str) -> None:
-    """A copy is back, and the other cannot tell what it missed."""
+async def reconnect_with_failing_source(one: Person, failing_fop: str) -> None:
+    """Reconnect a stale replica while `failing_fop` keeps the source from listing the pending heals."""
     fd = await one.make(b"f", b"old")
     one.connections[1].go_down()
     await one.write_and_flush(fd, b"new")
-    one.connections[0].refuses[sick] = failing(errno.EIO)
+    one.connections[0].refuses[failing_fop] = failing(errno.EIO)
     one.connections[1].come_up()
     await anyio.sleep(0.1)
     assert not one.alike
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("sick", ["getxattr", "readdir"])
-def test_the_healer_meets_an_error_tells_of_it_and_tries_again(sick: str, backend: str) -> None:
-    async def play() -> None:
+@pytest.mark.parametrize("failing_fop", ["getxattr", "readdir"])
+def test_background_healer_reports_error_and_retries_with_backoff(failing_fop: str, backend: str) -> None:
+    async def main() -> None:
         async with stage(2, self_heal_daemon=True) as (one,):
-            await missed_by_a_copy(one, sick)
+            await reconnect_with_failing_source(one, failing_fop)
             assert one.afr.health == "up, the healer failed: Input/output error"
             await anyio.sleep(10 * PAUSE_SECONDS_MAX)
-            assert 10 <= one.connections[0].seen.count(sick) <= 30, "it goes on, and gives the disk time"
+            assert 10 <= one.connections[0].seen.count(failing_fop) <= 30, "the healer must retry, with backoff"
             assert one.afr.health == "up, the healer failed: Input/output error"
 
             one.connections[0].refuses.clear()
@@ -174,14 +174,14 @@ def test_the_healer_meets_an_error_tells_of_it_and_tries_again(sick: str, backen
             assert one.afr.health == "up"
             assert one.afr.crawler.pause == PAUSE_SECONDS
 
-    run(play, seed=0, backend=backend)
+    run(main, seed=0, backend=backend)
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_child_that_comes_back_is_healed_at_once_though_the_healer_pauses(backend: str) -> None:
-    async def play() -> None:
+def test_reconnect_triggers_immediate_heal_despite_backoff(backend: str) -> None:
+    async def main() -> None:
         async with stage(2, self_heal_daemon=True) as (one,):
-            await missed_by_a_copy(one, "getxattr")
+            await reconnect_with_failing_source(one, "getxattr")
             await anyio.sleep(10 * PAUSE_SECONDS_MAX)
             one.connections[0].refuses.clear()
             one.connections[0].go_down()
@@ -191,18 +191,18 @@ def test_a_child_that_comes_back_is_healed_at_once_though_the_healer_pauses(back
             assert one.alike
             assert one.afr.health == "up"
 
-    run(play, seed=0, backend=backend)
+    run(main, seed=0, backend=backend)
 
 
-@pytest.mark.parametrize("trouble", [REPLY_LOST, failing(errno.ENOSPC)], ids=["a lost reply", "a full disk"])
+@pytest.mark.parametrize("fault", [REPLY_LOST, failing(errno.ENOSPC)], ids=["a lost reply", "a full disk"])
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_copy_that_missed_a_write_is_healed_though_its_child_stays_up(backend: str, trouble: Fate) -> None:
+def test_background_heal_repairs_missed_write_without_reconnect(backend: str, fault: Fate) -> None:
     async def main() -> None:
         children = [FaultInjector(name, [Memory(f"{name}-disk")]) for name in "abc"]
         async with volgraph.open(Afr("mirror", children)) as volume:
             await volume.write_bytes("f", b"old")
             await anyio.sleep(60)
-            children[1].fates = {Where(Phase.OP): trouble}
+            children[1].fates = {Where(Phase.OP): fault}
             await volume.write_bytes("f", b"new")
             assert not (await volume.pending()).clean
             children[1].fates = {}
@@ -213,10 +213,10 @@ def test_a_copy_that_missed_a_write_is_healed_though_its_child_stays_up(backend:
     run(main, seed=0, backend=backend)
 
 
-# --- a copy that cannot be written -----------------------------------------------------------------------------------
+# --- a read-only replica ---------------------------------------------------------------------------------------------
 
 
-async def test_a_copy_that_cannot_be_written_has_nothing_removed_and_is_left_after_a_few_passes() -> None:
+async def test_heal_gives_up_on_read_only_sink_without_reporting_removals() -> None:
     changes = ("unlink", "rmdir", "rename", "link", "mkdir", "mknod", "writev", "setattr")
     async with mirror() as bench:
         for path in ("gone", "moves"):

@@ -1,4 +1,4 @@
-"""A long file is healed piece by piece, and clients have their turn in between."""
+"""A large file is healed block by block, and clients can take the lock between blocks."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from volgraph.translators.cluster.afr.heal.compare import BLOCK_BYTES
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-PIECES = 8
-OLD = b"old " * (BLOCK_BYTES // 4) * PIECES
+BLOCKS = 8
+OLD = b"old " * (BLOCK_BYTES // 4) * BLOCKS
 
 
 @pytest.fixture
-def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clients have their turn after every piece."""
+def unlock_after_each_block(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the healer release its lock after every block."""
     monkeypatch.setattr(contents, "LOCKED_SECONDS", -1.0)
 
 
@@ -31,20 +31,20 @@ def remote(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Switch, "remote", True)
 
 
-async def opened(bench: Bench) -> Fd:
+async def open_large_file(bench: Bench) -> Fd:
     await bench.write("f", OLD)
     return await bench.open("f")
 
 
-async def write(bench: Bench, fd: Fd, piece: int, data: bytes = b"new") -> None:
-    await bench.top.writev(bench.call, fd, data, piece * BLOCK_BYTES)
+async def write(bench: Bench, fd: Fd, block: int, data: bytes = b"new") -> None:
+    await bench.top.writev(bench.call, fd, data, block * BLOCK_BYTES)
     await bench.top.flush(bench.call, fd)
 
 
 @pytest.mark.usefixtures("remote")
-async def test_only_the_pieces_that_differ_are_sent() -> None:
+async def test_remote_heal_sends_only_differing_blocks() -> None:
     async with mirror() as bench:
-        fd = await opened(bench)
+        fd = await open_large_file(bench)
         with bench.without(1):
             await write(bench, fd, 2)
             await write(bench, fd, 5)
@@ -55,25 +55,25 @@ async def test_only_the_pieces_that_differ_are_sent() -> None:
 
 
 @pytest.mark.usefixtures("remote")
-async def test_a_file_that_differs_everywhere_is_hardly_compared() -> None:
+async def test_heal_skips_checksums_when_all_blocks_differ() -> None:
     async with mirror() as bench:
-        fd = await opened(bench)
+        fd = await open_large_file(bench)
         with bench.without(1):
             await bench.top.writev(bench.call, fd, b"N" * len(OLD), 0)
             await bench.top.flush(bench.call, fd)
         began = bench.moment()
         await healed(bench)
 
-        assert bench.asked_since(began)[1].count("writev") == PIECES
-        assert bench.asked_since(began)[1].count("rchecksum") < PIECES
+        assert bench.asked_since(began)[1].count("writev") == BLOCKS
+        assert bench.asked_since(began)[1].count("rchecksum") < BLOCKS
 
 
 @pytest.mark.both_loops
-@pytest.mark.parametrize("piece", [0, 3, 7, 9], ids=["copied already", "under way", "to come", "behind the end"])
-@pytest.mark.usefixtures("hurried")
-async def test_a_client_changes_the_file_in_the_midst_of_its_heal(piece: int) -> None:
+@pytest.mark.parametrize("block", [0, 3, 7, 9], ids=["copied already", "being copied", "not yet copied", "past EOF"])
+@pytest.mark.usefixtures("unlock_after_each_block")
+async def test_client_write_during_heal_is_preserved(block: int) -> None:
     async with clients() as (one, two):
-        fd = await opened(one)
+        fd = await open_large_file(one)
         await afr_of(one).rest()
         with one.without(1):
             await one.top.writev(one.call, fd, b"N" * len(OLD), 0)
@@ -86,21 +86,21 @@ async def test_a_client_changes_the_file_in_the_midst_of_its_heal(piece: int) ->
                 await gate.arrival()
                 gate.let_go()
             await gate.arrival()
-            group.start_soon(write, two, other, piece, b"by another client")
+            group.start_soon(write, two, other, block, b"by another client")
             gate.open()
         await afr_of(two).rest()
         assert not locks_left(one)
         await healed(one)
-        data = (await two.top.readv(two.call, other, 17, piece * BLOCK_BYTES)).data
+        data = (await two.top.readv(two.call, other, 17, block * BLOCK_BYTES)).data
 
         assert bytes(data) == b"by another client"
 
 
 @pytest.mark.both_loops
-@pytest.mark.usefixtures("hurried")
-async def test_a_change_that_the_source_missed_is_not_overwritten() -> None:
+@pytest.mark.usefixtures("unlock_after_each_block")
+async def test_heal_preserves_concurrent_write_that_source_missed() -> None:
     async with clients(2, 3) as (one, two):
-        fd = await opened(one)
+        fd = await open_large_file(one)
         await afr_of(one).rest()
         with one.without(2):
             await one.top.writev(one.call, fd, b"N" * len(OLD), 0)
@@ -120,16 +120,16 @@ async def test_a_change_that_the_source_missed_is_not_overwritten() -> None:
         two.switches[0].refuse = lambda fop, args: None
         await afr_of(two).rest()
         await healed(one)
-        held = await one.bricks[0].readv(one.call, Fd(fd.gfid), 26, 7 * BLOCK_BYTES)
+        stored = await one.bricks[0].readv(one.call, Fd(fd.gfid), 26, 7 * BLOCK_BYTES)
 
-        assert bytes(held.data) == b"the first copy missed this"
+        assert bytes(stored.data) == b"the first copy missed this"
 
 
 @pytest.mark.both_loops
-@pytest.mark.usefixtures("hurried")
-async def test_a_file_that_is_removed_in_the_midst_of_its_heal_is_gone() -> None:
+@pytest.mark.usefixtures("unlock_after_each_block")
+async def test_heal_tolerates_concurrent_unlink_and_releases_locks() -> None:
     async with mirror() as one:
-        fd = await opened(one)
+        fd = await open_large_file(one)
         await afr_of(one).rest()
         one.top.release(fd)
         with one.without(1):
@@ -149,17 +149,17 @@ async def test_a_file_that_is_removed_in_the_midst_of_its_heal_is_gone() -> None
 
 
 @pytest.mark.both_loops
-@pytest.mark.parametrize("comes", [True, False])
-@pytest.mark.usefixtures("hurried")
-async def test_a_heal_goes_on_with_the_copies_that_are_up_if_one_comes_or_goes_in_its_midst(comes: bool) -> None:
+@pytest.mark.parametrize("connects", [True, False])
+@pytest.mark.usefixtures("unlock_after_each_block")
+async def test_heal_completes_when_third_replica_connects_or_disconnects(connects: bool) -> None:
     async with mirror(3) as bench:
-        fd = await opened(bench)
+        fd = await open_large_file(bench)
         await afr_of(bench).rest()
         with bench.without(2):
             await bench.top.writev(bench.call, fd, b"N" * len(OLD), 0)
             await bench.top.flush(bench.call, fd)
             await afr_of(bench).rest()
-            bench.switches[0].turn(not comes)
+            bench.switches[0].turn(not connects)
         gate, reports = Gate(bench.switches[2], "writev"), list[HealReport]()
 
         async def heal() -> None:
@@ -168,7 +168,7 @@ async def test_a_heal_goes_on_with_the_copies_that_are_up_if_one_comes_or_goes_i
         async with anyio.create_task_group() as group:
             group.start_soon(heal)
             await gate.arrival()
-            bench.switches[0].turn(comes)
+            bench.switches[0].turn(connects)
             gate.open()
         assert reports[0].clean, reports[0].items
         assert bytes((await bench.bricks[2].readv(bench.call, Fd(fd.gfid), len(OLD), 0)).data) == b"N" * len(OLD)

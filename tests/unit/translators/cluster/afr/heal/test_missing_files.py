@@ -1,4 +1,4 @@
-"""Small files that a copy lacks are made there with their contents."""
+"""The healer creates a missing small file together with its contents, in one mknod."""
 
 from __future__ import annotations
 
@@ -27,51 +27,51 @@ NAMES = [f"f{number}" for number in range(5)]
 
 
 @pytest.fixture(autouse=True)
-def whole(monkeypatch: pytest.MonkeyPatch) -> None:
+def inline_mknod(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Switch, "makes_whole", True)
 
 
-async def without_last(bench: Bench) -> None:
-    """The last copy misses all files."""
+async def write_without_last_replica(bench: Bench) -> None:
+    """Write all files while the last replica is offline."""
     with bench.without(len(bench.switches) - 1):
         for name in NAMES:
             await bench.write(name, name.encode())
-    await anyio.wait_all_tasks_blocked()  # the copy is noted to be behind
+    await anyio.wait_all_tasks_blocked()  # lets afr mark the replica as outdated
 
 
-def refuses(code: int, *names: str) -> Any:
-    """A brick that refuses to make these files whole."""
+def refuse_inline_mknod(code: int, *names: str) -> Any:
+    """Return a hook that fails a mknod with inline contents for these names."""
 
     def refuse(fop: str, args: tuple[Any, ...]) -> OSError | None:
-        brings = fop == "mknod" and args[0].asked(CONTENTS_KEY) is not None
-        return fail(code) if brings and args[1].name.decode() in names else None
+        has_contents = fop == "mknod" and args[0].asked(CONTENTS_KEY) is not None
+        return fail(code) if has_contents and args[1].name.decode() in names else None
 
     return refuse
 
 
 @pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.ENOSYS, errno.EEXIST, errno.EIO])
 @pytest.mark.parametrize("names", [NAMES, NAMES[1:3]], ids=["all", "some"])
-async def test_what_a_brick_cannot_make_whole_is_made_empty_and_filled(code: int, names: list[str]) -> None:
+async def test_refused_inline_mknod_falls_back_to_create_and_write(code: int, names: list[str]) -> None:
     async with mirror(3) as bench:
-        await without_last(bench)
-        bench.switches[2].refuse = refuses(code, *names)
+        await write_without_last_replica(bench)
+        bench.switches[2].refuse = refuse_inline_mknod(code, *names)
         await healed(bench)
 
 
-async def test_one_of_two_copies_that_lack_a_file_refuses_it() -> None:
+async def test_heal_completes_when_one_of_two_sinks_refuses_inline_mknod() -> None:
     async with mirror(3, quorum_type="none") as bench:
         with bench.without(0):
-            await without_last(bench)
-        bench.switches[0].refuse = refuses(errno.EIO, *NAMES[1:3])
+            await write_without_last_replica(bench)
+        bench.switches[0].refuse = refuse_inline_mknod(errno.EIO, *NAMES[1:3])
         await healed(bench)
 
 
 @pytest.mark.both_loops
-async def test_a_file_that_is_removed_after_a_killed_heal_does_not_come_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The copy that the heal has made is whole, and unlike anything that is on record."""
+async def test_file_unlinked_after_killed_heal_is_not_resurrected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The copy that the heal created is complete, but matches no journal entry."""
     monkeypatch.setattr(unbroken, "EXIT_DELAY_SECONDS", 0.0)
     async with mirror() as bench:
-        await without_last(bench)
+        await write_without_last_replica(bench)
         await kill_heal_at(bench, "fsync")
         assert len(bench.bricks[1].image()) > len(NAMES)
         with bench.without(1):
@@ -82,9 +82,9 @@ async def test_a_file_that_is_removed_after_a_killed_heal_does_not_come_back(mon
 
 
 @pytest.mark.parametrize("change", ["bytes", "time"])
-async def test_a_file_that_is_changed_before_its_new_copy_is_synced_is_no_edit_of_a_person(change: str) -> None:
+async def test_change_before_healed_copy_is_synced_creates_no_conflict_copy(change: str) -> None:
     async with mirror() as bench:
-        await without_last(bench)
+        await write_without_last_replica(bench)
         gate = Gate(bench.switches[1], "fsync")
         async with gate.holding(afr_of(bench).heal):
             gate.closed = False
@@ -97,60 +97,60 @@ async def test_a_file_that_is_changed_before_its_new_copy_is_synced_is_no_edit_o
         assert await bench.names() == NAMES
 
 
-async def test_what_a_copy_missed_that_the_spec_leaves_out_stays_on_record(tmp_path: Path) -> None:
+async def test_heal_preserves_blame_of_replica_omitted_from_spec(tmp_path: Path) -> None:
     for name in "abc":
         (tmp_path / name).mkdir()
 
-    def over(names: str) -> Afr:
+    def mirror_over(names: str) -> Afr:
         return Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in names], self_heal_daemon=False)
 
-    async with volgraph.open(over("abc")) as vol:
+    async with volgraph.open(mirror_over("abc")) as vol:
         await vol.write_bytes("/before", b"")
     (tmp_path / "b").rename(tmp_path / "away")
-    async with volgraph.open(over("ab")) as vol:
+    async with volgraph.open(mirror_over("ab")) as vol:
         await vol.write_bytes("/new", b"new")
     (tmp_path / "away").rename(tmp_path / "b")
-    async with volgraph.open(over("ab")) as vol:
+    async with volgraph.open(mirror_over("ab")) as vol:
         assert (await vol.heal()).clean
         assert (tmp_path / "b" / "new").read_bytes() == b"new"
-    async with volgraph.open(over("bc")) as vol:
+    async with volgraph.open(mirror_over("bc")) as vol:
         assert (await vol.heal()).clean
     assert (tmp_path / "c" / "new").read_bytes() == b"new"
 
 
-async def test_all_kinds_of_small_files_are_alike_on_real_disks(tmp_path: Path) -> None:
-    """Those that one `mknod` can bring, and those that it cannot."""
+async def test_all_kinds_of_small_files_heal_identically_on_posix(tmp_path: Path) -> None:
+    """Covers files that fit into one `mknod` and files that do not."""
     for name in "ab":
         (tmp_path / name).mkdir()
 
-    def over(names: str) -> Afr:
+    def mirror_over(names: str) -> Afr:
         return Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in names], self_heal_daemon=False)
 
-    async with volgraph.open(over("ab")) as vol:
+    async with volgraph.open(mirror_over("ab")) as vol:
         await vol.mkdir("/shared")
         await vol.chmod("/shared", 0o2775)
-    async with volgraph.open(over("a")) as vol:
-        for folder in ("", "/shared", "/new"):
-            await vol.makedirs(folder or "/", exist_ok=True)
-            await vol.write_bytes(f"{folder}/plain", b"plain")
-            await vol.write_bytes(f"{folder}/empty", b"")
-            await vol.write_bytes(f"{folder}/program", b"#!")
-            await vol.chmod(f"{folder}/program", 0o4751)
-            await vol.write_bytes(f"{folder}/labelled", b"x" * 70_000)
-            await vol.setxattr(f"{folder}/labelled", "user.label", b"blue")
-            await vol.write_bytes(f"{folder}/small and labelled", b"x")
-            await vol.setxattr(f"{folder}/small and labelled", "user.label", b"red")
-            await vol.link(f"{folder}/plain", f"{folder}/second name")
-            async with await vol.open(f"{folder}/holes", "w+b") as file:
+    async with volgraph.open(mirror_over("a")) as vol:
+        for directory in ("", "/shared", "/new"):
+            await vol.makedirs(directory or "/", exist_ok=True)
+            await vol.write_bytes(f"{directory}/plain", b"plain")
+            await vol.write_bytes(f"{directory}/empty", b"")
+            await vol.write_bytes(f"{directory}/program", b"#!")
+            await vol.chmod(f"{directory}/program", 0o4751)
+            await vol.write_bytes(f"{directory}/labelled", b"x" * 70_000)
+            await vol.setxattr(f"{directory}/labelled", "user.label", b"blue")
+            await vol.write_bytes(f"{directory}/small and labelled", b"x")
+            await vol.setxattr(f"{directory}/small and labelled", "user.label", b"red")
+            await vol.link(f"{directory}/plain", f"{directory}/second name")
+            async with await vol.open(f"{directory}/holes", "w+b") as file:
                 await file.pwrite(b"end", 40_000)
-            await vol.utime(f"{folder}/plain", ns=(5, 10**18))
-    async with volgraph.open(over("ab")) as vol:
+            await vol.utime(f"{directory}/plain", ns=(5, 10**18))
+    async with volgraph.open(mirror_over("ab")) as vol:
         report = await vol.heal()
         assert report.clean
         assert {item.path for item in report.healed} >= {b"/empty", b"/new/program", b"/shared/labelled"}
         assert (await vol.pending()).clean
 
-    def found(name: str) -> dict[str, Any]:
+    def snapshot(name: str) -> dict[str, Any]:
         seen = dict[str, Any]()
         for path in sorted((tmp_path / name).rglob("*")):
             relative = str(path.relative_to(tmp_path / name))
@@ -162,16 +162,16 @@ async def test_all_kinds_of_small_files_are_alike_on_real_disks(tmp_path: Path) 
             seen[relative] = (st.st_mode, st.st_uid, st.st_gid, st.st_mtime_ns, st.st_nlink, data, labels)
         return seen
 
-    assert found("a") == found("b")
+    assert snapshot("a") == snapshot("b")
 
 
-async def test_a_new_copy_whose_blame_was_not_cleared_is_not_saved_as_a_conflict_copy(
+async def test_uncleared_blame_of_healed_file_creates_no_conflict_copy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The source refuses every xattrop after the sync, which leaves what a healer killed at that point could."""
     monkeypatch.setattr(journal, "stamp_rules_out_edit", lambda *facts: False)  # as on bricks without stamps
     async with mirror() as bench:
-        await without_last(bench)
+        await write_without_last_replica(bench)
         source, sink = bench.switches
         source.refuse = lambda fop, args: fail(errno.EIO) if "xattrop" in fop and "fsync" in sink.seen else None
         assert not (await afr_of(bench).heal()).clean
@@ -182,11 +182,11 @@ async def test_a_new_copy_whose_blame_was_not_cleared_is_not_saved_as_a_conflict
         assert await bench.names() == NAMES
 
 
-async def test_blame_that_a_power_loss_brings_back_makes_no_conflict_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_blame_restored_by_power_loss_creates_no_conflict_copy(monkeypatch: pytest.MonkeyPatch) -> None:
     """The source loses power before it has synced the clearing of its blame. The new copy loses nothing."""
     monkeypatch.setattr(journal, "stamp_rules_out_edit", lambda *facts: False)  # as on bricks without stamps
     async with mirror() as bench:
-        await without_last(bench)
+        await write_without_last_replica(bench)
         source, gfid = bench.switches[0], (await bench.find("f0")).gfid
         await pin(bench, 0, gfid)
         await pin(bench, 0, ROOT_GFID, is_dir=True)

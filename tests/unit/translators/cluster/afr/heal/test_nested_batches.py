@@ -73,7 +73,7 @@ def healed_alone(monkeypatch):
 
 @pytest.mark.parametrize("old", [b"old", None])
 @pytest.mark.parametrize("stale", [THIRD, PAIR])
-async def test_small_files_are_batched(stale, old, healed_alone):
+async def test_nested_mirror_heals_small_files_in_batches(stale, old, healed_alone):
     async with nested(stale, old) as bench:
         assert (await bench.top.heal()).clean
         assert bench.images_equal()

@@ -1,4 +1,4 @@
-"""What a healer has set aside on a copy that is a mirror itself is found again by the next heal."""
+"""The next heal finds a file that an earlier heal parked on a nested mirror."""
 
 import pytest
 
@@ -11,15 +11,15 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 @pytest.mark.parametrize("others_have_it", [True, False])
-async def test_a_file_that_was_set_aside_does_not_stay_hidden(others_have_it: bool) -> None:
+async def test_heal_restores_file_parked_on_nested_mirror(others_have_it: bool) -> None:
     a, b, c = (Memory(name) for name in "abc")
     pair = Afr("pair", [a, b], self_heal_daemon=False)
     async with volgraph.open(Afr("top", [pair, c], self_heal_daemon=False)) as vol:
         await vol.write_bytes("/f", b"photo")
-        place = Loc(parent=ROOT_GFID, name=b"f")
-        await pair.rename(Call(pid=-6), place, Loc(parent=ROOT_GFID, name=parked_name(b"f", c.image()["/f"].gfid)))
+        loc = Loc(parent=ROOT_GFID, name=b"f")
+        await pair.rename(Call(pid=-6), loc, Loc(parent=ROOT_GFID, name=parked_name(b"f", c.image()["/f"].gfid)))
         if not others_have_it:
-            await c.unlink(Call(), place)
+            await c.unlink(Call(), loc)
         assert await vol.listdir("/") == ["f"] * others_have_it
 
         assert (await vol.heal(full=True)).clean

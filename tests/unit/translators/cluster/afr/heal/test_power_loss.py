@@ -1,4 +1,4 @@
-"""Mirrors of bricks that lose their power: what was fsynced is there, and nothing that differs goes unnoticed."""
+"""Power loss on a mirror's bricks: fsynced data survives, and every difference is detected."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def blame(bench: Bench, child: int, gfid: Gfid, other: int, *counters: int
 
 
 @pytest.mark.parametrize("losers", [(0,), (1,), (0, 1)])
-async def test_bricks_that_lose_power_right_after_their_first_use_are_known_still(losers: tuple[int, ...]) -> None:
+async def test_replica_identities_survive_power_loss_after_first_use(losers: tuple[int, ...]) -> None:
     async with mirror_of_stores([MemoryStore(), MemoryStore()], **QUIET) as bench:
         lose_power(bench, *losers)
 
@@ -36,7 +36,7 @@ async def test_bricks_that_lose_power_right_after_their_first_use_are_known_stil
         assert not rejected(afr_of(bench))
 
 
-async def test_a_child_that_was_accepted_is_known_after_a_loss_of_power() -> None:
+async def test_accepted_replica_stays_admitted_after_power_loss() -> None:
     stores = [MemoryStore(), MemoryStore()]
     async with mirror_of_stores(stores, **QUIET):
         pass
@@ -47,8 +47,8 @@ async def test_a_child_that_was_accepted_is_known_after_a_loss_of_power() -> Non
         assert afr_of(bench).replicas.up == {0, 1}
 
 
-async def test_what_copies_that_all_lost_power_differ_in_is_found_and_healed() -> None:
-    """Names, bytes, sizes, modes and xattrs that one disk had got to and the other had not; no mark speaks of them."""
+async def test_full_heal_repairs_unrecorded_differences_after_total_power_loss() -> None:
+    """Entries, data, sizes, modes and xattrs reached only one disk, and no changelog records that."""
     async with mirror_of_stores([MemoryStore(), MemoryStore()], **QUIET) as bench:
         for name in ("bytes", "size", "mode", "xattr", "same"):
             await bench.write(name, b"12345678")
@@ -80,10 +80,10 @@ async def test_what_copies_that_all_lost_power_differ_in_is_found_and_healed() -
         assert not any(brick.store.suspect for brick in bench.bricks)
 
 
-async def test_a_suspect_that_blames_a_stale_copy_owes_to_the_good_one_all_the_same() -> None:
+async def test_suspect_blaming_stale_replica_is_still_healed_from_trusted_one() -> None:
     async with mirror_of_stores([MemoryStore(), MemoryStore(), MemoryStore()], **QUIET) as bench:
         await bench.write("lost", b"text")
-        for child in (0, 1):  # the third has missed something, and both say so
+        for child in (0, 1):  # both blame the third replica
             await blame(bench, child, ROOT_GFID, 2, 1, 0, 1)
         await pin(bench, 0, ROOT_GFID, is_dir=True)
         await bench.unlink("lost")
@@ -97,7 +97,7 @@ async def test_a_suspect_that_blames_a_stale_copy_owes_to_the_good_one_all_the_s
         assert not await bench.names()
 
 
-async def test_a_suspect_that_knows_better_of_contents_knows_no_better_of_attributes() -> None:
+async def test_suspect_data_source_is_not_trusted_for_metadata() -> None:
     async with mirror_of_stores([MemoryStore(), MemoryStore()], **QUIET) as bench:
         await bench.write("f", b"text")
         gfid = (await bench.find("f")).gfid
@@ -122,20 +122,20 @@ async def overwrite(bench: Bench) -> None:
     bench.top.release(fd)
 
 
-async def describe(bench: Bench) -> None:
+async def set_xattr(bench: Bench) -> None:
     await bench.top.setxattr(bench.call, Loc((await bench.find("f")).gfid), {"user.a": b"1"})
 
 
-async def add_a_name(bench: Bench) -> None:
+async def create_entry(bench: Bench) -> None:
     name = "new" if "new" not in await bench.names() else "newer"
     await bench.write(name, b"")
 
 
-@pytest.mark.parametrize("change", [overwrite, describe, add_a_name])
-async def test_blame_of_a_copy_that_was_healed_does_not_come_back_with_a_loss_of_power(
+@pytest.mark.parametrize("change", [overwrite, set_xattr, create_entry])
+async def test_blame_cleared_by_heal_stays_cleared_after_power_loss(
     change: Callable[[Bench], Awaitable[None]],
 ) -> None:
-    """It would stand against the blame for what the brick that lost its power has missed: split-brain."""
+    """Together with the blame for what the crashed brick missed, it would cause a split-brain."""
     async with mirror_of_stores([MemoryStore(), MemoryStore()], **QUIET) as bench:
         await bench.write("f", b"text")
         for child in (0, 1):
@@ -157,8 +157,8 @@ async def test_blame_of_a_copy_that_was_healed_does_not_come_back_with_a_loss_of
         assert bench.images_equal()
 
 
-async def test_names_and_attributes_are_on_the_disk_that_was_healed_before_it_is_absolved() -> None:
-    """Nothing that was fsynced where it was made may be undone by the copy that it was healed to."""
+async def test_healed_entries_and_xattrs_survive_power_loss_on_sink() -> None:
+    """The sink is synced before its blame is cleared. Otherwise it could undo a change that was fsynced."""
     async with mirror_of_stores([MemoryStore(), MemoryStore()], **QUIET) as bench:
         await bench.write("f", b"text")
         await bench.write("gone", b"")
@@ -168,7 +168,7 @@ async def test_names_and_attributes_are_on_the_disk_that_was_healed_before_it_is
             await pin(bench, child, ROOT_GFID, is_dir=True)
         with bench.without(0):
             await bench.unlink("gone")
-            await describe(bench)
+            await set_xattr(bench)
             await pin(bench, 1, gfid)
             await pin(bench, 1, ROOT_GFID, is_dir=True)
         assert (await afr_of(bench).heal()).clean
@@ -180,8 +180,8 @@ async def test_names_and_attributes_are_on_the_disk_that_was_healed_before_it_is
         assert bench.images_equal()
 
 
-async def test_a_pair_that_lost_what_it_acked_alone_is_healed_from_the_other_pair() -> None:
-    """Its two bricks are alike again, and bear no mark: only the afr above can find what is missing."""
+async def test_inner_mirror_that_lost_write_is_healed_by_outer_mirror() -> None:
+    """Its two bricks are equal and have clean changelogs, so only the outer afr can detect the loss."""
     bricks = [Memory(f"m{number}") for number in range(4)]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     pairs = [Afr(name, two, **QUIET) for name, two in (("left", switches[:2]), ("right", switches[2:]))]
@@ -211,7 +211,7 @@ async def test_a_pair_that_lost_what_it_acked_alone_is_healed_from_the_other_pai
 
 @asynccontextmanager
 async def unify_below_a_mirror() -> AsyncIterator[tuple[Bench, Afr, Afr]]:
-    """top over (pool over (pair over b0, b1) and b2, namespace b3) and b4."""
+    """Yield top = afr(pool, b4), where pool = unify(pair, b2; namespace b3) and pair = afr(b0, b1)."""
     bricks = [Memory(f"m{number}") for number in range(5)]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     pair = Afr("pair", switches[:2], self_heal_daemon=False)
@@ -221,7 +221,7 @@ async def unify_below_a_mirror() -> AsyncIterator[tuple[Bench, Afr, Afr]]:
         pool._scheduler.turn = 0
         await graph.heard_from_all(5)
         bench = Bench(graph, top, switches, bricks)
-        for name in ("f", "g"):  # one on the pair, one on the brick beside it
+        for name in ("f", "g"):  # one on the pair, one on b2
             await bench.write(name, b"text")
             for child in range(5):
                 if f"/{name}" in bricks[child].image():
@@ -231,7 +231,7 @@ async def unify_below_a_mirror() -> AsyncIterator[tuple[Bench, Afr, Afr]]:
         yield bench, pair, top
 
 
-async def add_more(bench: Bench) -> None:
+async def append_to_files(bench: Bench) -> None:
     for name in ("f", "g"):
         await bench.top.writev(bench.call, await bench.open(name), b"more", 4)
         await bench.top.flush(bench.call, await bench.open(name))
@@ -250,10 +250,10 @@ async def check_healed(bench: Bench, *nodes: Afr) -> None:
     assert bench.bricks[2].image()["/g"].content == b"textmore"
 
 
-async def test_what_a_pair_below_a_unify_has_lost_is_healed_from_beside_the_unify() -> None:
+async def test_outer_mirror_heals_write_lost_by_mirror_below_unify() -> None:
     async with unify_below_a_mirror() as (bench, pair, top):
         with bench.without(1):
-            await add_more(bench)
+            await append_to_files(bench)
             lose_power(bench, 0)
         await bench.graph.heard_from_all(5)
         assert [bench.bricks[copy].image()["/f"].content for copy in (0, 1)] == [b"text", b"text"]
@@ -263,9 +263,9 @@ async def test_what_a_pair_below_a_unify_has_lost_is_healed_from_beside_the_unif
 
 
 @pytest.mark.parametrize("loser", [2, 3], ids=["a child", "the namespace"])
-async def test_a_unify_is_suspect_where_one_of_its_bricks_is(loser: int) -> None:
+async def test_unify_is_suspect_if_any_of_its_bricks_is(loser: int) -> None:
     async with unify_below_a_mirror() as (bench, pair, top):
-        await add_more(bench)
+        await append_to_files(bench)
         lose_power(bench, loser)
         await bench.graph.heard_from_all(5)
         assert top.suspects.children == {0}
@@ -273,7 +273,7 @@ async def test_a_unify_is_suspect_where_one_of_its_bricks_is(loser: int) -> None
         await check_healed(bench, pair, top)
 
 
-async def test_a_suspect_below_a_unify_that_is_away_is_not_trusted_with_the_others() -> None:
+async def test_clearing_suspect_flag_through_unify_skips_offline_brick() -> None:
     async with unify_below_a_mirror() as (bench, _, top):
         lose_power(bench, 2, 3)
         with bench.without(2):
@@ -287,8 +287,8 @@ async def test_a_suspect_below_a_unify_that_is_away_is_not_trusted_with_the_othe
             await top.children[0].setxattr(Call(), Loc(ROOT_GFID), {SUSPECT_KEY: TRUSTED})
 
 
-async def test_copies_that_differ_are_healed_though_another_copy_is_missing() -> None:
-    """A file, and one in a directory that is missing as a whole."""
+async def test_differing_replicas_are_healed_when_third_lacks_the_file() -> None:
+    """Covers a missing file, and a file in a missing directory."""
     async with mirror_of_stores([MemoryStore(), MemoryStore(), MemoryStore()], **QUIET) as bench:
         for child in range(3):
             await pin(bench, child, ROOT_GFID, is_dir=True)
@@ -314,14 +314,14 @@ async def test_copies_that_differ_are_healed_though_another_copy_is_missing() ->
         assert not any(bench.marks())
 
 
-async def test_what_good_copies_differ_in_is_in_doubt_though_a_mark_speaks_of_a_third() -> None:
-    """The first has missed something of everything, and the second says so; of the third nobody says anything."""
+async def test_differing_sources_are_reconciled_despite_blame_of_third_replica() -> None:
+    """The second replica blames the first for every kind of change. No replica blames the third."""
     async with mirror_of_stores([MemoryStore(), MemoryStore(), MemoryStore()], **QUIET) as bench:
         await bench.write("f", b"12345678")
         gfid = (await bench.find("f")).gfid
-        for child, its in ((1, b"one......number1"), (2, b"another..number2")):
-            making = Call(xdata={"gfid-req": Gfid(its)})
-            await bench.bricks[child].mknod(making, await bench.loc("z"), 0o100644, 0, 0)
+        for child, new_gfid in ((1, b"one......number1"), (2, b"another..number2")):
+            create_call = Call(xdata={"gfid-req": Gfid(new_gfid)})
+            await bench.bricks[child].mknod(create_call, await bench.loc("z"), 0o100644, 0, 0)
         await bench.bricks[2].writev(Call(), Fd(gfid), b"other", 0)
         await bench.bricks[2].setxattr(Call(), Loc(gfid), {"user.a": b"1"})
         await blame(bench, 1, ROOT_GFID, 0, 1, 1, 1)
@@ -340,8 +340,8 @@ async def test_what_good_copies_differ_in_is_in_doubt_though_a_mark_speaks_of_a_
         assert bench.bricks[0].image()["/z"].gfid == b"one......number1"
 
 
-async def test_symlinks_and_devices_that_are_not_the_same_are_told() -> None:
-    """No fop can mend them: which one is right, a person decides."""
+async def test_differing_symlinks_and_devices_are_reported_as_split_brain() -> None:
+    """No fop can repair them in place, so the operator decides."""
     async with mirror_of_stores([MemoryStore(), MemoryStore()], **QUIET) as bench:
         link = await bench.top.symlink(bench.requesting(), b"here", await bench.loc("link"), 0)
         device = await bench.top.mknod(bench.requesting(), await bench.loc("device"), 0o020600, 1, 0)

@@ -1,5 +1,7 @@
-"""One copy lacks what is to be locked: another client has removed it everywhere, or is just making it, or the copy has
-missed that it was made."""
+"""Locking an object that one replica lacks.
+
+Another client has just removed it or is still creating it, or the replica missed its creation.
+"""
 
 import anyio
 import pytest
@@ -11,28 +13,31 @@ from volgraph.testing.runtime.loop import BACKENDS, run
 both_backends = pytest.mark.parametrize("backend", BACKENDS)
 
 
-async def make_folder(person: Person, parent: Gfid, name: bytes, gfid: int) -> Gfid:
+async def make_directory(client: Person, parent: Gfid, name: bytes, gfid: int) -> Gfid:
     made = Gfid(gfid.to_bytes(16, "big"))
-    await person.afr.mkdir(person.call.with_xdata({"gfid-req": made}), Loc(parent=parent, name=name), 0o755, 0)
+    await client.afr.mkdir(client.call.with_xdata({"gfid-req": made}), Loc(parent=parent, name=name), 0o755, 0)
     return made
 
 
 @both_backends
 @pytest.mark.parametrize("copies", [2, 3])
-def test_a_folder_that_is_removed_is_not_in_the_way_of_another_one(backend: str, copies: int) -> None:
-    """The second client waits for a lock on the folder. Of the first copy it gets one when the folder is gone, of the
-    others none. So it looks again what stands at the name. Locks are taken in the order of the gfids."""
+def test_rename_succeeds_over_concurrently_removed_directory(backend: str, copies: int) -> None:
+    """The second client waits for a lock on the target directory.
+
+    After the rmdir only the first replica grants it, so the client looks up the name again. Locks are taken in gfid
+    order.
+    """
 
     async def main() -> None:
         async with stage(copies=copies, clients=2, eager_entry_lock="off") as (one, two):
-            folder = await make_folder(one, ROOT_GFID, b"folder", 1 << 100)
-            moved = await make_folder(one, ROOT_GFID, b"new", 2 << 100)
-            gone = await make_folder(one, folder, b"gone", 2)
-            old, new = one.at(b"new"), Loc(parent=folder, name=b"gone")
+            directory = await make_directory(one, ROOT_GFID, b"folder", 1 << 100)
+            moved = await make_directory(one, ROOT_GFID, b"new", 2 << 100)
+            gone = await make_directory(one, directory, b"gone", 2)
+            old, new = one.at(b"new"), Loc(parent=directory, name=b"gone")
             for connection in one.connections:
                 connection.before["rmdir"] = 1.0
             async with anyio.create_task_group() as group:
-                group.start_soon(one.afr.rmdir, one.call, Loc(gone, folder, b"gone"), 0)
+                group.start_soon(one.afr.rmdir, one.call, Loc(gone, directory, b"gone"), 0)
                 await anyio.sleep(0.5)
                 await two.afr.rename(two.call, old, new)
             assert (await two.afr.lookup(two.call, new)).iatt.gfid == moved
@@ -45,19 +50,19 @@ def test_a_folder_that_is_removed_is_not_in_the_way_of_another_one(backend: str,
 
 @both_backends
 @pytest.mark.parametrize("gfid", [2, 2 << 100], ids=["locked before its parent", "locked after it"])
-def test_a_folder_that_reaches_one_copy_later_is_removed_from_both(backend: str, gfid: int) -> None:
-    """The second client finds the folder on the first copy, while the other one does not have it yet."""
+def test_rmdir_during_slow_mkdir_removes_directory_from_both_replicas(backend: str, gfid: int) -> None:
+    """The second client finds the directory on the first replica before the other replica has it."""
 
     async def main() -> None:
         async with stage(copies=2, clients=2, eager_entry_lock="off") as (one, two):
-            folder = await make_folder(one, ROOT_GFID, b"folder", 1 << 100)
+            directory = await make_directory(one, ROOT_GFID, b"folder", 1 << 100)
             one.connections[1].before["mkdir"] = 1.0
             async with anyio.create_task_group() as group:
-                group.start_soon(make_folder, one, folder, b"new", gfid)
+                group.start_soon(make_directory, one, directory, b"new", gfid)
                 await anyio.sleep(0.5)
-                new = Loc(parent=folder, name=b"new")
+                new = Loc(parent=directory, name=b"new")
                 found = (await two.afr.lookup(two.call, new)).iatt.gfid
-                await two.afr.rmdir(two.call, Loc(found, folder, b"new"), 0)
+                await two.afr.rmdir(two.call, Loc(found, directory, b"new"), 0)
             assert not two.marked
             assert two.alike
             assert two.locks == 0
@@ -67,7 +72,7 @@ def test_a_folder_that_reaches_one_copy_later_is_removed_from_both(backend: str,
 
 @both_backends
 @pytest.mark.parametrize("known", [True, False], ids=["blamed", "not known yet"])
-def test_a_copy_that_lacks_a_file_does_not_keep_the_others_from_changing_it(backend: str, known: bool) -> None:
+def test_file_missing_on_one_replica_can_be_modified_on_others(backend: str, known: bool) -> None:
     async def main() -> None:
         async with stage(copies=2, quorum_type="none") as (one,):
             if known:
@@ -75,7 +80,7 @@ def test_a_copy_that_lacks_a_file_does_not_keep_the_others_from_changing_it(back
             fd = await one.make(b"f", b"old")
             if known:
                 one.connections[1].come_up()
-            else:  # behind the afr's back: nobody has a mark of it
+            else:  # out of band, so no changelog records it
                 await one.bricks[1].unlink(one.call, one.at(b"f"))
                 one.afr.release(fd)
             await one.afr.setattr(one.call, Loc(fd.gfid), NewAttributes(mode=0o600))
@@ -94,14 +99,14 @@ def test_a_copy_that_lacks_a_file_does_not_keep_the_others_from_changing_it(back
 
 
 @both_backends
-def test_a_folder_that_one_copy_lacks_takes_new_files_on_the_others(backend: str) -> None:
+def test_mkdir_succeeds_in_directory_missing_on_one_replica(backend: str) -> None:
     async def main() -> None:
         async with stage(copies=2, quorum_type="none", eager_entry_lock="off") as (one,):
             one.connections[1].go_down()
-            folder = await make_folder(one, ROOT_GFID, b"folder", 7)
+            directory = await make_directory(one, ROOT_GFID, b"folder", 7)
             one.connections[1].come_up()
-            await make_folder(one, folder, b"inside", 8)
-            assert (await one.afr.lookup(one.call, Loc(parent=folder, name=b"inside"))).iatt.gfid != NULL_GFID
+            await make_directory(one, directory, b"inside", 8)
+            assert (await one.afr.lookup(one.call, Loc(parent=directory, name=b"inside"))).iatt.gfid != NULL_GFID
             assert one.locks == 0
             await one.afr.heal()
             assert one.alike

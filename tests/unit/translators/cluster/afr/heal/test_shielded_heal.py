@@ -1,4 +1,4 @@
-"""A heal that overwrites an old version does not end in the midst of the file, if the program can help it."""
+"""A heal that overwrites an old version avoids stopping in the middle of the file."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ OLD, NEW = b"o" * 3 * BLOCK_BYTES, b"n" * 3 * BLOCK_BYTES
 
 
 @asynccontextmanager
-async def behind() -> AsyncIterator[Bench]:
-    """A mirror of which copy 1 has an old version of a file."""
+async def stale_mirror() -> AsyncIterator[Bench]:
+    """Yield a mirror whose replica 1 has an old version of a file."""
     async with mirror() as bench:
         await bench.write("f", OLD)
         with bench.without(1):
@@ -32,15 +32,15 @@ async def behind() -> AsyncIterator[Bench]:
         yield bench
 
 
-async def held(bench: Bench, name: str = "f") -> bytes:
-    """What copy 1 has."""
+async def sink_contents(bench: Bench, name: str = "f") -> bytes:
+    """Return the file's contents on replica 1."""
     return bytes((await bench.bricks[1].readv(bench.call, Fd((await bench.find(name)).gfid), len(NEW), 0)).data)
 
 
 @pytest.mark.both_loops
 @pytest.mark.anyio
-async def test_a_cancelled_heal_ends_the_file_that_it_has_begun() -> None:
-    async with behind() as bench:
+async def test_cancelled_heal_finishes_current_file() -> None:
+    async with stale_mirror() as bench:
         gate = Gate(bench.switches[1], "writev")
         async with anyio.create_task_group() as group:
             group.start_soon(afr_of(bench).heal)
@@ -48,16 +48,16 @@ async def test_a_cancelled_heal_ends_the_file_that_it_has_begun() -> None:
             group.cancel_scope.cancel()
             gate.open()
 
-        assert await held(bench) == NEW
+        assert await sink_contents(bench) == NEW
         assert not any(bench.marks())
         assert not locks_left(bench)
 
 
 @pytest.mark.both_loops
 @pytest.mark.anyio
-async def test_a_cancelled_heal_is_broken_off_if_the_file_would_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancelled_heal_aborts_file_that_would_take_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(data, "EXIT_DELAY_SECONDS", len(NEW) / SLOW_BYTES / 2)
-    async with behind() as bench:
+    async with stale_mirror() as bench:
         gate = Gate(bench.switches[1], "writev")
         async with anyio.create_task_group() as group:
             group.start_soon(afr_of(bench).heal)
@@ -65,17 +65,17 @@ async def test_a_cancelled_heal_is_broken_off_if_the_file_would_take_long(monkey
             group.cancel_scope.cancel()
         gate.open()
 
-        assert await held(bench) not in (OLD, NEW)
+        assert await sink_contents(bench) not in (OLD, NEW)
         assert not locks_left(bench)
         await healed(bench)
 
 
-def test_a_heal_that_takes_long_itself_overwrites_long_files_at_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It does not leave them to another one, which might have to compare everything again."""
+def test_long_running_heal_overwrites_large_files_in_same_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A later sweep might have to compare everything again."""
     monkeypatch.setattr(data, "LONG_BYTES", len(NEW) - 1)
 
-    async def look() -> tuple[int, bytes]:
-        async with behind() as bench:
+    async def main() -> tuple[int, bytes]:
+        async with stale_mirror() as bench:
             reports = list[HealReport]()
             afr_of(bench).crawler.listeners.append(lambda gfid, everything, report: reports.append(report))
             afr_of(bench).self_heal_daemon = True
@@ -92,20 +92,20 @@ def test_a_heal_that_takes_long_itself_overwrites_long_files_at_its_end(monkeypa
                 await bench.mkdir("d")
             bench.switches[1].relay = slow  # type: ignore[method-assign]
             await anyio.sleep(2 * data.STAYS_SECONDS)
-            return len(reports), await held(bench)
+            return len(reports), await sink_contents(bench)
 
-    assert run(look, seed=0).value == (1, NEW)
+    assert run(main, seed=0).value == (1, NEW)
 
 
-@pytest.mark.parametrize("brief", [False, True], ids=["a program that stays", "a command"])
-def test_a_long_file_is_not_overwritten_before_the_program_has_stayed(
-    monkeypatch: pytest.MonkeyPatch, brief: bool
+@pytest.mark.parametrize("one_shot", [False, True], ids=["long-lived client", "one-shot command"])
+def test_background_heal_defers_large_files_until_client_is_long_lived(
+    monkeypatch: pytest.MonkeyPatch, one_shot: bool
 ) -> None:
     monkeypatch.setattr(data, "LONG_BYTES", len(NEW) - 1)
 
-    async def look() -> list[bytes]:
-        async with behind() as bench:
-            bench.graph.options.one_shot = brief
+    async def main() -> list[bytes]:
+        async with stale_mirror() as bench:
+            bench.graph.options.one_shot = one_shot
             await bench.write("short", b"old")
             afr_of(bench).self_heal_daemon = True
             with bench.without(1):
@@ -113,8 +113,8 @@ def test_a_long_file_is_not_overwritten_before_the_program_has_stayed(
             found = list[bytes]()
             for _ in range(2):
                 await anyio.sleep(data.STAYS_SECONDS - 5)
-                found.append(await held(bench))
-                assert await held(bench, "short") == b"new"
+                found.append(await sink_contents(bench))
+                assert await sink_contents(bench, "short") == b"new"
             return found
 
-    assert run(look, seed=0).value == [OLD, OLD if brief else NEW]
+    assert run(main, seed=0).value == [OLD, OLD if one_shot else NEW]

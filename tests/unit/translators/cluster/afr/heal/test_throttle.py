@@ -1,4 +1,4 @@
-"""How fast a heal goes: as fast as a person allows, and slower while callers are at work. Under virtual time."""
+"""Heal rate limits and progress reports, in virtual time."""
 
 from collections.abc import Awaitable, Callable
 
@@ -13,8 +13,8 @@ from volgraph.translators import Afr, Memory
 MIB = 1 << 20
 
 
-async def behind(sizes: list[int], then: Callable[[Volume], Awaitable[None]]) -> None:
-    """A mirror of which one copy has missed files of these sizes."""
+async def with_stale_replica(sizes: list[int], check: Callable[[Volume], Awaitable[None]]) -> None:
+    """Run `check` on a mirror in which one replica has missed files of these sizes."""
     a, b = (FaultInjector(name, [Memory(f"{name}-disk")]) for name in "ab")
     async with volgraph.open(Afr("m", [a, b], self_heal_daemon=False)) as vol:
         await vol.write_bytes("/other", b"text")
@@ -23,22 +23,22 @@ async def behind(sizes: list[int], then: Callable[[Volume], Awaitable[None]]) ->
             await vol.write_bytes(f"/{number}", b"x" * size)
         b.come_up()
         await anyio.sleep(10)
-        await then(vol)
+        await check(vol)
 
 
-def test_a_heal_keeps_its_rate_and_keeps_no_client_off_while_it_rests() -> None:
+def test_throttled_heal_keeps_rate_without_blocking_writers() -> None:
     waited, took = list[float](), list[float]()
 
-    async def then(vol: Volume) -> None:
+    async def check(vol: Volume) -> None:
         began = anyio.current_time()
 
         async def write() -> None:
             for _ in range(5):
                 await anyio.sleep(1)
-                asked = anyio.current_time()
+                write_started = anyio.current_time()
                 async with await vol.open("/0", "r+b") as file:
                     await file.pwrite(b"new", 0)
-                waited.append(anyio.current_time() - asked)
+                waited.append(anyio.current_time() - write_started)
 
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(write)
@@ -47,17 +47,17 @@ def test_a_heal_keeps_its_rate_and_keeps_no_client_off_while_it_rests() -> None:
         assert report.clean
         assert (await vol.pending()).clean
 
-    run(lambda: behind([12 * MIB], then), seed=0)
+    run(lambda: with_stale_replica([12 * MIB], check), seed=0)
 
     assert 10 < took[0] < 30
     assert max(waited) < 0.5
 
 
-def test_a_heal_tells_how_far_it_is_also_within_a_long_file() -> None:
+def test_heal_reports_progress_within_large_file() -> None:
     seen = list[HealProgress]()
 
-    async def then(vol: Volume) -> None:
-        async def look() -> None:
+    async def check(vol: Volume) -> None:
+        async def sample_progress() -> None:
             while True:
                 await anyio.sleep(1)
                 progress = vol.status().progress
@@ -65,13 +65,13 @@ def test_a_heal_tells_how_far_it_is_also_within_a_long_file() -> None:
                 seen.append(progress)
 
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(look)
+            tasks.start_soon(sample_progress)
             await vol.heal(rate=MIB)
             tasks.cancel_scope.cancel()
         assert vol.status().progress is None
         assert (await vol.health()).healed_at is not None
 
-    run(lambda: behind([1] * 100 + [12 * MIB], then), seed=0)
+    run(lambda: with_stale_replica([1] * 100 + [12 * MIB], check), seed=0)
 
     percents = [each.percent for each in seen]
     assert percents == sorted(percents)
@@ -82,41 +82,41 @@ def test_a_heal_tells_how_far_it_is_also_within_a_long_file() -> None:
     assert seen[-1].bytes > 8 * MIB
 
 
-def test_a_heal_that_goes_first_is_no_part_of_the_comparison_that_lets_it() -> None:
-    """It lets one heal go first before each object that it compares."""
+def test_scrub_progress_excludes_interleaved_single_file_heals() -> None:
+    """A scrub yields to one other heal before each object that it compares."""
     done = list[int]()
 
-    async def then(vol: Volume) -> None:
-        def look() -> None:
+    async def check(vol: Volume) -> None:
+        def sample_progress() -> None:
             progress = vol.status().progress
             assert progress is not None
             done.append(progress.done)
 
         async def heal_another() -> None:
             await anyio.sleep(5)
-            look()
+            sample_progress()
             for _ in range(20):
                 await vol.heal("/other")
-            look()
+            sample_progress()
 
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(heal_another)
             assert (await vol.heal(verify=True, rate=MIB)).clean
 
-    run(lambda: behind([MIB] * 60, then), seed=0)
+    run(lambda: with_stale_replica([MIB] * 60, check), seed=0)
 
     before, after = done
     assert after - before <= 21
 
 
-def test_without_a_rate_a_heal_rests_only_while_callers_are_at_work() -> None:
+def test_unthrottled_heal_does_not_pause_on_idle_volume() -> None:
     took = list[float]()
 
-    async def then(vol: Volume) -> None:
+    async def check(vol: Volume) -> None:
         began = anyio.current_time()
         assert (await vol.heal()).clean
         took.append(anyio.current_time() - began)
 
-    run(lambda: behind([3 * MIB] * 4, then), seed=0)
+    run(lambda: with_stale_replica([3 * MIB] * 4, check), seed=0)
 
     assert took[0] < 1

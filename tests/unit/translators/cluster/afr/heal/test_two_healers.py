@@ -1,4 +1,4 @@
-"""A person types `heal` while the healer of another program has an object in hand."""
+"""An explicit heal reaches an object that another client's healer has locked."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from volgraph.translators.cluster.afr.locks.held import held
 from volgraph.translators.cluster.afr.locks.internal import InodeLock
 
 
-async def heals(other: Bench, path: str, seconds: float) -> None:
-    """The other program works on this file for so long. It may also end without having healed it."""
+async def hold_heal_lock(other: Bench, path: str, seconds: float) -> None:
+    """Hold the heal lock of a file as another client, and release it without healing."""
     afr, loc = other.top, Loc((await other.find(path)).gfid)
     async with held(afr, [0, 1], afr.replicas.own_call(), InodeLock.for_data(loc), afr.healing_domain, wait=True):
         await anyio.sleep(seconds)
 
 
 @in_virtual_time
-async def test_the_heal_waits_for_the_other_one() -> None:
+async def test_heal_waits_for_other_healers_lock() -> None:
     async with clients() as (one, other):
         with one.without(1):
             await one.write("f", b"f")
@@ -30,28 +30,28 @@ async def test_the_heal_waits_for_the_other_one() -> None:
             await one.write("f", b"new")
             await one.write("g", b"new")
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(heals, other, "f", 5)
+            tasks.start_soon(hold_heal_lock, other, "f", 5)
             await anyio.sleep(1)
             assert (await one.top.heal()).clean
         assert one.images_equal()
 
 
 @in_virtual_time
-async def test_it_does_not_wait_for_ever() -> None:
+async def test_wait_for_other_healer_times_out_as_pending() -> None:
     async with clients() as (one, other):
         await one.write("f", b"f")
         with one.without(1):
             await one.write("f", b"new")
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(heals, other, "f", 2 * sum(BUSY_RETRY_SECONDS))
+            tasks.start_soon(hold_heal_lock, other, "f", 2 * sum(BUSY_RETRY_SECONDS))
             await anyio.sleep(1)
             report = await one.top.heal()
             tasks.cancel_scope.cancel()
         assert [item.reason for item in report.pending] == ["another healer holds the lock; try again"]
 
 
-def test_a_long_wait_is_told_once(caplog) -> None:
-    test_the_heal_waits_for_the_other_one("asyncio")
+def test_long_wait_for_other_healer_is_logged_once(caplog) -> None:
+    test_heal_waits_for_other_healers_lock("asyncio")
     assert "waiting" not in caplog.text
-    test_it_does_not_wait_for_ever("asyncio")
+    test_wait_for_other_healer_times_out_as_pending("asyncio")
     assert caplog.text.count("waiting up to a minute") == 1

@@ -1,5 +1,7 @@
-"""Applications' fcntl locks over several children: one that another client could have is lost, and its fd says so; who
-waits for one gets its turn (sound-locks, F72). In virtual time."""
+"""Loss and fairness of replicated fcntl locks (the sound-locks invariant), in virtual time.
+
+A lock is lost once another client could have acquired it, and its fd then fails. Every waiter is eventually granted.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +32,8 @@ from volgraph.testing.runtime.loop import BACKENDS, run
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("first_back", [0, 1, 2])
-def test_a_lock_that_a_quorum_has_forgotten_is_lost_though_nobody_took_it(first_back: int, backend: str) -> None:
-    async def play() -> None:
+def test_lock_dropped_by_quorum_is_lost_even_if_uncontended(first_back: int, backend: str) -> None:
+    async def main() -> None:
         async with stage(3, clients=2) as (one, two):
             mine, plain = await both(one, two), await one.open(b"f")
             fd, theirs = mine
@@ -45,7 +47,7 @@ def test_a_lock_that_a_quorum_has_forgotten_is_lost_though_nobody_took_it(first_
 
             assert await is_lost(one, fd)
             assert not await is_lost(one, plain)
-            assert one.locks == 0, "on the child that kept it, it is in nobody's way any more"
+            assert one.locks == 0, "the remaining replica must release the lost lock"
             assert await lock(two, theirs) == 0
             assert await refusal(one.afr.flush(one.call, fd)) == errno.EBADFD
             one.afr.release(fd)
@@ -54,11 +56,11 @@ def test_a_lock_that_a_quorum_has_forgotten_is_lost_though_nobody_took_it(first_
             assert await lock(one, again) == errno.EAGAIN
             assert not await is_lost(two, theirs)
 
-    run(play, 0, backend)
+    run(main, 0, backend)
 
 
 @in_virtual_time
-async def test_of_two_copies_that_are_both_needed_one_that_keeps_the_lock_is_enough() -> None:
+async def test_lock_survives_on_one_replica_when_quorum_needs_both() -> None:
     async with stage(2, clients=2, quorum_type="fixed", quorum_count=2) as (one, two):
         mine, theirs = await both(one, two)
         await lock(one, mine)
@@ -78,7 +80,7 @@ async def test_of_two_copies_that_are_both_needed_one_that_keeps_the_lock_is_eno
 
 
 @in_virtual_time
-async def test_where_one_copy_is_enough_the_last_one_that_keeps_the_lock_decides() -> None:
+async def test_without_quorum_lock_survives_until_last_replica_drops_it() -> None:
     async with stage(2, clients=2, quorum_type="none") as (one, two):
         mine, theirs = await both(one, two)
         await lock(one, mine)
@@ -98,8 +100,8 @@ async def test_where_one_copy_is_enough_the_last_one_that_keeps_the_lock_decides
 
 
 @in_virtual_time
-async def test_where_one_copy_is_enough_who_meets_another_holder_has_lost_its_lock() -> None:
-    """A partition: each held it on one side. Who comes second to the other's copy hears of it."""
+async def test_without_quorum_lock_is_lost_on_meeting_conflicting_holder() -> None:
+    """Each client holds the lock on one side of a partition. The one that reaches the other's replica loses it."""
     async with stage(2, clients=2, quorum_type="none") as (one, two):
         mine, theirs = await both(one, two)
         await go(1, two)
@@ -115,8 +117,8 @@ async def test_where_one_copy_is_enough_who_meets_another_holder_has_lost_its_lo
 
 
 @in_virtual_time
-async def test_nothing_is_written_for_a_holder_while_the_child_that_decides_is_silent() -> None:
-    """It may have been started anew, and have given the lock to somebody else, long before its connection is cut."""
+async def test_lock_holder_cannot_write_while_deciding_replica_hangs() -> None:
+    """The brick may have restarted and granted the lock to another client long before the connection times out."""
     async with stage(3, clients=2, laggard_timeout=1.0) as (one, two):
         mine, theirs = await both(one, two)
         await go(2, one)
@@ -137,7 +139,7 @@ async def test_nothing_is_written_for_a_holder_while_the_child_that_decides_is_s
 
 
 @in_virtual_time
-async def test_a_silent_child_that_does_not_decide_keeps_no_holder_from_writing() -> None:
+async def test_lock_holder_can_write_while_redundant_replica_hangs() -> None:
     async with stage(3, clients=2, laggard_timeout=1.0) as (one, two):
         mine, theirs = await both(one, two)
         assert await lock(one, mine) == 0
@@ -148,7 +150,7 @@ async def test_a_silent_child_that_does_not_decide_keeps_no_holder_from_writing(
 
 
 @in_virtual_time
-async def test_who_merely_tries_on_a_child_that_has_just_come_back_takes_nothing_away() -> None:
+async def test_failed_trylock_on_reconnected_replica_does_not_evict_holder() -> None:
     async with stage(2, clients=2, quorum_type="none") as (one, two):
         mine, theirs = await both(one, two)
         await lock(one, mine)
@@ -169,16 +171,16 @@ async def test_who_merely_tries_on_a_child_that_has_just_come_back_takes_nothing
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("copies", [2, 3])
-def test_who_waits_holds_nothing_on_a_child_that_has_just_come_back(copies: int, backend: str) -> None:
-    """It lets the waiter in, the next one makes it wait: then the holder would never get it back there."""
+def test_lock_waiter_holds_nothing_on_reconnected_replica(copies: int, backend: str) -> None:
+    """If the waiter kept that grant while it blocks on the next replica, the holder could never reacquire it."""
 
-    async def play() -> None:
+    async def main() -> None:
         async with stage(copies, clients=2) as (one, two):
             mine, theirs = await both(one, two)
             await lock(one, mine)
             await go(0, one, two)
             await come(0, two)
-            answer = waiting(two, theirs)
+            reply = waiting(two, theirs)
             await anyio.sleep(1)
             assert held_by(two, theirs) == [0] * copies
             await come(0, one)
@@ -187,55 +189,55 @@ def test_who_waits_holds_nothing_on_a_child_that_has_just_come_back(copies: int,
             assert not await is_lost(one, mine)
             await lock(one, mine, UNLOCK)
 
-            assert await answer == 0
+            assert await reply == 0
             assert held_by(two, theirs) == [1] * copies
 
-    run(play, 0, backend)
+    run(main, 0, backend)
 
 
 @in_virtual_time
-async def test_of_many_who_wait_each_gets_its_turn() -> None:
+async def test_every_contending_client_eventually_gets_the_lock() -> None:
     async with stage(3, clients=3) as (one, two, three):
         fds = [(one, await one.make(b"f")), (two, await two.open(b"f")), (three, await three.open(b"f"))]
-        ended = []
+        finished = []
 
-        async def often(person: Person, fd: Fd) -> None:
+        async def lock_repeatedly(client: Person, fd: Fd) -> None:
             for _ in range(10):
-                for connection in person.connections:
+                for connection in client.connections:
                     connection.before["lk"] = 0.01
-                assert await lock(person, fd, WHOLE, WAIT) == 0
-                assert all(each.locks.held == 1 for each in person.bricks)
+                assert await lock(client, fd, WHOLE, WAIT) == 0
+                assert all(each.locks.held == 1 for each in client.bricks)
                 await anyio.sleep(1)
-                assert await lock(person, fd, UNLOCK) == 0
-            ended.append(person)
+                assert await lock(client, fd, UNLOCK) == 0
+            finished.append(client)
 
         async with anyio.create_task_group() as group:
-            for person, fd in fds:
-                group.start_soon(often, person, fd)
-        assert len(ended) == 3
+            for client, fd in fds:
+                group.start_soon(lock_repeatedly, client, fd)
+        assert len(finished) == 3
         assert one.locks == 0
 
 
 @in_virtual_time
-async def test_two_who_wait_for_each_other_are_told() -> None:
+async def test_deadlock_between_two_clients_fails_with_edeadlk() -> None:
     async with stage(3, clients=2) as (one, two):
         mine, theirs = await both(one, two)
         first, second = Flock(LockType.WRITE, 0, 1), Flock(LockType.WRITE, 1, 1)
         await lock(one, mine, first)
         await lock(two, theirs, second)
-        answer = waiting(one, mine, second)
+        reply = waiting(one, mine, second)
         await anyio.sleep(1)
         assert await lock(two, theirs, first, WAIT) == errno.EDEADLK
         await lock(two, theirs, UNLOCK)
 
-        assert await answer == 0
+        assert await reply == 0
         assert held_by(one, mine) == [1] * 3
         assert two.afr.caller_locks.waiters._waiters == {}
 
 
 @in_virtual_time
-async def test_a_lock_that_could_not_be_made_stronger_is_held_as_before() -> None:
-    """One child has let it in: there it goes back to what it was, not to nothing."""
+async def test_failed_lock_upgrade_keeps_original_read_lock() -> None:
+    """The replica that granted the upgrade must return to the read lock, not unlock."""
     async with stage(3, clients=2) as (one, two):
         mine, theirs = await both(one, two)
         assert await lock(one, mine, Flock(LockType.READ, 0, 10)) == 0

@@ -1,4 +1,4 @@
-"""Open fds follow children that come and go: what was opened while a child was away is open there once it is back."""
+"""An fd that was opened while a replica was offline is reopened on that replica after it reconnects."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from volgraph.graph import (
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-SOMEBODY = Call(client="test", lk_owner=b"somebody", uid=1000, gid=1000)
+USER = Call(client="test", lk_owner=b"somebody", uid=1000, gid=1000)
 
 
 def open_fds(bench: Bench, child: int, gfid: Gfid) -> int:
@@ -42,17 +42,17 @@ def flags_at(bench: Bench, child: int, fd: Fd) -> int:
     return flags
 
 
-async def opened_while_away(bench: Bench, child: int, flags: int = os.O_RDWR) -> Fd:
-    """A file that all copies have, opened while one is away; the child is back now."""
+async def open_during_outage(bench: Bench, child: int, flags: int = os.O_RDWR) -> Fd:
+    """Open a fully replicated file while `child` is offline, then reconnect the child."""
     await bench.write("f", b"0123456789")
     with bench.without(child):
         return await bench.open("f", flags)
 
 
 @pytest.mark.parametrize("child", [0, 1])
-async def test_a_write_opens_the_file_where_it_is_not_open_and_goes_there(child: int) -> None:
+async def test_write_reopens_fd_on_reconnected_replica(child: int) -> None:
     async with mirror() as bench:
-        fd = await opened_while_away(bench, child)
+        fd = await open_during_outage(bench, child)
         assert open_fds(bench, child, fd.gfid) == 0
 
         await bench.top.writev(bench.call, fd, b"new", 0)
@@ -65,13 +65,13 @@ async def test_a_write_opens_the_file_where_it_is_not_open_and_goes_there(child:
         assert [open_fds(bench, each, fd.gfid) for each in (0, 1)] == [0, 0]
 
 
-async def test_the_flags_of_the_fd_hold_there_too_but_for_those_that_have_done_their_work() -> None:
-    """O_DSYNC above all: no fsync comes after what is written through it."""
-    once = os.O_CREAT | os.O_EXCL | os.O_TRUNC | os.O_APPEND
+async def test_reopen_keeps_flags_except_creation_truncation_and_append() -> None:
+    """O_DSYNC matters most, because no fsync follows such writes."""
+    dropped_flags = os.O_CREAT | os.O_EXCL | os.O_TRUNC | os.O_APPEND
     async with mirror() as bench:
         with bench.without(0):
             fd, loc = Fd(flags=os.O_RDWR), await bench.loc("f")
-            flags = os.O_RDWR | os.O_DSYNC | os.O_DIRECT | os.O_NOATIME | once
+            flags = os.O_RDWR | os.O_DSYNC | os.O_DIRECT | os.O_NOATIME | dropped_flags
             made = await bench.top.create(bench.requesting(), loc, flags, 0o644, 0, fd)
             fd.gfid = made.iatt.gfid
             await bench.top.writev(bench.call, fd, b"one ", 0)
@@ -80,33 +80,33 @@ async def test_the_flags_of_the_fd_hold_there_too_but_for_those_that_have_done_t
         await bench.top.flush(bench.call, fd)
 
         assert [brick.image()["/f"].content for brick in bench.bricks] == [b"one two"] * 2
-        assert flags_at(bench, 0, fd) & (os.O_DSYNC | os.O_DIRECT | os.O_NOATIME | once) == (
+        assert flags_at(bench, 0, fd) & (os.O_DSYNC | os.O_DIRECT | os.O_NOATIME | dropped_flags) == (
             os.O_DSYNC | os.O_DIRECT | os.O_NOATIME
         )
 
 
-async def test_whoever_could_write_when_it_opened_the_file_can_write_it_there() -> None:
+async def test_reopen_keeps_write_access_after_permissions_are_revoked() -> None:
     async with mirror() as bench:
         await bench.write("f", b"0123456789")
         gfid = (await bench.find("f")).gfid
         await bench.top.setattr(Call(), Loc(gfid), NewAttributes(mode=0o600, uid=1000, gid=1000))
         with bench.without(1):
             fd = Fd(gfid, os.O_RDWR)
-            await bench.top.open(SOMEBODY, Loc(gfid), os.O_RDWR, fd)
+            await bench.top.open(USER, Loc(gfid), os.O_RDWR, fd)
         await bench.top.setattr(Call(), Loc(gfid), NewAttributes(mode=0o400, uid=0, gid=0))
 
-        await bench.top.writev(SOMEBODY, fd, b"new", 0)
-        await bench.top.flush(SOMEBODY, fd)
+        await bench.top.writev(USER, fd, b"new", 0)
+        await bench.top.flush(USER, fd)
 
         assert bench.images_equal()
         assert not any(bench.marks())
         bench.switches[0].turn(False)
-        assert bytes((await bench.top.readv(SOMEBODY, fd, 10, 0)).data) == b"new3456789"
+        assert bytes((await bench.top.readv(USER, fd, 10, 0)).data) == b"new3456789"
 
 
-async def test_an_fd_for_reading_is_opened_for_reading_there() -> None:
+async def test_read_only_fd_is_reopened_read_only() -> None:
     async with mirror(read_subvolume="b1") as bench:
-        fd = await opened_while_away(bench, 1, os.O_RDONLY)
+        fd = await open_during_outage(bench, 1, os.O_RDONLY)
 
         assert bytes((await bench.top.readv(bench.call, fd, 10, 0)).data) == b"0123456789"
 
@@ -116,7 +116,7 @@ async def test_an_fd_for_reading_is_opened_for_reading_there() -> None:
         assert caught.value.errno == errno.EBADF
 
 
-async def test_a_directory_is_opened_there_and_listed_from_there() -> None:
+async def test_readdir_reopens_directory_on_reconnected_replica() -> None:
     async with mirror(read_subvolume="b1") as bench:
         await bench.mkdir("d")
         with bench.without(1):
@@ -131,8 +131,8 @@ async def test_a_directory_is_opened_there_and_listed_from_there() -> None:
         assert [open_fds(bench, each, ROOT_GFID) for each in (0, 1)] == [0, 0]
 
 
-async def test_a_file_that_was_unlinked_while_the_child_was_away_is_written_and_read_on() -> None:
-    """The child has the name still, until it is healed; then the file is nowhere but in the fds."""
+async def test_open_file_unlinked_during_outage_stays_readable_and_writable() -> None:
+    """The replica keeps the entry until it is healed. After that, only the fds refer to the file."""
     async with mirror(3) as bench:
         await bench.write("f", b"0123456789")
         with bench.without(2):
@@ -151,7 +151,7 @@ async def test_a_file_that_was_unlinked_while_the_child_was_away_is_written_and_
         assert not any(bench.marks())
 
 
-async def test_a_file_that_the_child_never_had_and_that_is_gone_is_written_and_read_on() -> None:
+async def test_open_file_created_and_unlinked_during_outage_stays_usable() -> None:
     async with mirror(3) as bench:
         with bench.without(2):
             fd = await bench.create("f")
@@ -166,9 +166,9 @@ async def test_a_file_that_the_child_never_had_and_that_is_gone_is_written_and_r
         assert not any(bench.marks())
 
 
-async def test_where_a_child_refuses_the_fd_is_tried_again_when_children_come_or_go_and_not_before() -> None:
+async def test_failed_reopen_is_retried_only_after_membership_change() -> None:
     async with mirror() as bench:
-        fd = await opened_while_away(bench, 1)
+        fd = await open_during_outage(bench, 1)
         bench.switches[1].refuse = lambda name, args: fail(errno.EMFILE) if name == "open" else None
         for _ in range(3):
             await bench.top.writev(bench.call, fd, b"x", 0)
@@ -181,9 +181,9 @@ async def test_where_a_child_refuses_the_fd_is_tried_again_when_children_come_or
         assert open_fds(bench, 1, fd.gfid) == 1
 
 
-async def test_an_fd_released_while_it_is_being_opened_is_left_open_nowhere() -> None:
+async def test_fd_released_during_reopen_is_not_leaked() -> None:
     async with mirror() as bench:
-        fd = await opened_while_away(bench, 1)
+        fd = await open_during_outage(bench, 1)
         gate = Gate(bench.switches[1], "open")
         async with gate.holding(bench.top.readv, bench.call, fd, 10, 0):
             bench.top.release(fd)
@@ -193,13 +193,13 @@ async def test_an_fd_released_while_it_is_being_opened_is_left_open_nowhere() ->
 
 
 @pytest.mark.both_loops
-async def test_two_uses_at_once_open_it_there_once() -> None:
+async def test_concurrent_writes_reopen_fd_only_once() -> None:
     async with mirror() as bench:
-        fd = await opened_while_away(bench, 1)
+        fd = await open_during_outage(bench, 1)
         gate = Gate(bench.switches[1], "open")
         async with anyio.create_task_group() as group:
-            for place in (0, 5):
-                group.start_soon(awaiting, bench.top.writev, bench.call, fd, b"x", place)
+            for offset in (0, 5):
+                group.start_soon(awaiting, bench.top.writev, bench.call, fd, b"x", offset)
             await gate.arrival()
             gate.open()
 
@@ -208,9 +208,9 @@ async def test_two_uses_at_once_open_it_there_once() -> None:
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("fop", ["readv", "writev"])
-async def test_a_child_that_hangs_while_it_opens_the_fd_keeps_nobody(fop: str) -> None:
+async def test_replica_hanging_in_reopen_is_fenced_without_blocking_io(fop: str) -> None:
     async with mirror(3, laggard_timeout=0.05) as bench:
-        fd = await opened_while_away(bench, 2)
+        fd = await open_during_outage(bench, 2)
         gate = Gate(bench.switches[2], "open")
         with anyio.fail_after(10):
             if fop == "readv":
@@ -229,8 +229,8 @@ async def test_a_child_that_hangs_while_it_opens_the_fd_keeps_nobody(fop: str) -
         assert [open_fds(bench, each, fd.gfid) for each in range(3)] == [0, 0, 0]
 
 
-async def test_nobody_gets_a_lock_that_is_held_where_the_child_was_away() -> None:
-    """A quorum has kept it all the time, so the child that forgot it decides nothing."""
+async def test_lock_taken_during_outage_still_excludes_others_after_reconnect() -> None:
+    """A quorum held the lock throughout, so the replica that lacks it cannot grant it alone."""
     async with mirror(3) as bench:
         await bench.write("f", b"text")
         with bench.without(2):
@@ -238,38 +238,38 @@ async def test_nobody_gets_a_lock_that_is_held_where_the_child_was_away() -> Non
             await bench.top.lk(bench.call, fd, LockCommand.SET, flock)
 
         with pytest.raises(OSError) as caught:
-            await bench.top.lk(SOMEBODY, fd, LockCommand.SET, flock)
+            await bench.top.lk(USER, fd, LockCommand.SET, flock)
         assert caught.value.errno == errno.EAGAIN
 
 
-class Late:
-    """Holds back what is asked of one child until `arrive`."""
+class DelayedFop:
+    """Delays one kind of fop on a child until `deliver` is called."""
 
     def __init__(self, switch: Switch, name: str) -> None:
-        self.asked: list[tuple[ReplyFuture[Any], Callable[[], Any]]] = []
-        self.arrived = False
+        self.requests: list[tuple[ReplyFuture[Any], Callable[[], Any]]] = []
+        self.delivered = False
 
         def relay(fop: Any, *args: Any, **kwargs: Any) -> Any:
-            if fop.__name__ != name or self.arrived:
+            if fop.__name__ != name or self.delivered:
                 return Switch.relay(switch, fop, *args, **kwargs)
-            coming: ReplyFuture[Any] = ReplyFuture()
-            self.asked.append((coming, lambda: Switch.relay(switch, fop, *args, **kwargs).value))
-            return coming
+            future: ReplyFuture[Any] = ReplyFuture()
+            self.requests.append((future, lambda: Switch.relay(switch, fop, *args, **kwargs).value))
+            return future
 
         switch.relay = relay  # type: ignore[method-assign]
 
-    def arrive(self) -> None:
-        self.arrived = True
-        for coming, ask in self.asked:
-            coming.resolve(ask())
+    def deliver(self) -> None:
+        self.delivered = True
+        for future, send in self.requests:
+            future.resolve(send())
 
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("fop", ["create", "open", "opendir"])
-async def test_an_fd_whose_opening_was_cancelled_is_given_back_where_it_is_opened_late(fop: str) -> None:
+async def test_cancelled_open_releases_fd_on_replica_that_replies_late(fop: str) -> None:
     async with mirror() as bench:
         await bench.write("old", b"")
-        late, fd = Late(bench.switches[1], fop), Fd(flags=os.O_RDWR)
+        late, fd = DelayedFop(bench.switches[1], fop), Fd(flags=os.O_RDWR)
         args: tuple[Any, ...] = (bench.requesting(), await bench.loc("new"), os.O_RDWR | os.O_CREAT, 0o644, 0, fd)
         if fop == "open":
             fd.gfid = (await bench.find("old")).gfid
@@ -280,10 +280,10 @@ async def test_an_fd_whose_opening_was_cancelled_is_given_back_where_it_is_opene
         async with anyio.create_task_group() as group:
             group.start_soon(awaiting, getattr(bench.top, fop), *args)
             with anyio.fail_after(5):
-                while not late.asked:
+                while not late.requests:
                     await anyio.lowlevel.checkpoint()
             group.cancel_scope.cancel()
-        late.arrive()
+        late.deliver()
         await bench.graph.tasks.finish()
 
         assert not fd.slots

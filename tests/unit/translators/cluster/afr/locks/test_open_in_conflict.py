@@ -1,4 +1,4 @@
-"""A file is open while its copies are in conflict. No caller goes on with another version than the one it has seen."""
+"""Fds that are open during a split-brain never switch silently to another version of the file."""
 
 import errno
 
@@ -20,7 +20,7 @@ async def open_on_the_second_alone(bench: Bench) -> Fd:
 
 
 async def is_refused(bench: Bench, fd: Fd) -> bool:
-    """Reads, writes and locks, all or none."""
+    """Return whether reads, writes and locks fail with EIO, and assert that they agree."""
     top, call, errors = bench.top, bench.call, set()
     for fop, args in ((top.readv, (9, 0)), (top.writev, (b"!", 0)), (top.lk, (LockCommand.SET, Flock()))):
         try:
@@ -36,9 +36,9 @@ async def is_refused(bench: Bench, fd: Fd) -> bool:
 
 
 @pytest.mark.parametrize("listed_first", [False, True])
-@pytest.mark.parametrize(("winner", "refused", "then"), [("b0", True, b"first"), ("b1", False, b"!econd")])
-async def test_only_who_has_seen_the_version_that_wins_goes_on(
-    winner: str, refused: bool, then: bytes, listed_first: bool
+@pytest.mark.parametrize(("winner", "refused", "expected"), [("b0", True, b"first"), ("b1", False, b"!econd")])
+async def test_open_fd_survives_resolution_only_if_its_version_wins(
+    winner: str, refused: bool, expected: bytes, listed_first: bool
 ) -> None:
     async with mirror() as bench:
         fd = await open_on_the_second_alone(bench)
@@ -47,10 +47,10 @@ async def test_only_who_has_seen_the_version_that_wins_goes_on(
         assert (await afr_of(bench).heal(policy=Policy(source=winner))).clean
 
         assert await is_refused(bench, fd) == refused
-        assert await bench.read("f") == then
+        assert await bench.read("f") == expected
 
 
-async def test_a_program_that_has_seen_the_conflict_does_not_go_on_after_another_one_has_decided() -> None:
+async def test_losing_fd_fails_after_another_client_resolves_split_brain() -> None:
     async with clients() as (bench, other):
         fd = await open_on_the_second_alone(bench)
         assert (await afr_of(bench).heal()).split_brain
@@ -60,7 +60,7 @@ async def test_a_program_that_has_seen_the_conflict_does_not_go_on_after_another
         assert await bench.read("f") == b"first"
 
 
-async def test_copies_that_blame_each_other_and_are_equal_disturb_nobody() -> None:
+async def test_mutual_blame_with_equal_contents_keeps_fd_usable() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
         with bench.without(1):

@@ -1,5 +1,4 @@
-"""Applications' fcntl locks over several children: they outlive children that go and come one after the other, and are
-taken once more on each (sound-locks, F72). In virtual time."""
+"""Replicated fcntl locks survive rolling outages (the sound-locks invariant), in virtual time."""
 
 from __future__ import annotations
 
@@ -30,13 +29,13 @@ from volgraph.graph import Fd, Flock, LockType
 from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.testing.sweeps.injection import REQUEST_LOST
 
-# --- children that go and come one after the other -----------------------------------------------------------------
+# --- rolling outages -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("copies", [2, 3])
-def test_a_lock_is_taken_once_more_on_each_child_that_comes_back(copies: int, backend: str) -> None:
-    async def play() -> None:
+def test_lock_is_reacquired_on_each_reconnected_replica(copies: int, backend: str) -> None:
+    async def main() -> None:
         async with stage(copies, clients=2) as (one, two):
             mine, theirs = await both(one, two)
             assert await lock(one, mine, Flock(LockType.WRITE, 0, 10)) == 0
@@ -44,7 +43,7 @@ def test_a_lock_is_taken_once_more_on_each_child_that_comes_back(copies: int, ba
             for child in [*range(copies)] * 2:
                 await go(child, one, two)
                 assert await lock(two, theirs, Flock(LockType.READ, 5, 1)) == errno.EAGAIN
-                await come(child, two)  # who hears of it first
+                await come(child, two)  # the contender reconnects first
                 assert await lock(two, theirs, Flock(LockType.READ, 5, 1)) == errno.EAGAIN
                 await come(child, one)
                 assert held_by(one, mine) == [2] * copies
@@ -58,23 +57,23 @@ def test_a_lock_is_taken_once_more_on_each_child_that_comes_back(copies: int, ba
             assert await lock(two, theirs) == 0
             assert held_by(one, mine) == [0] * copies
 
-    run(play, 0, backend)
+    run(main, 0, backend)
 
 
 @in_virtual_time
-async def test_whoever_asks_what_is_in_the_way_is_told_of_a_lock_that_one_child_has_forgotten() -> None:
+async def test_getlk_reports_lock_that_one_replica_has_dropped() -> None:
     async with stage(3, clients=2, read_subvolume="b0") as (one, two):
         mine, theirs = await both(one, two)
         await lock(one, mine, Flock(LockType.WRITE, 3, 4))
         await go(0, one)
-        answer = (await two.afr.lk(two.call, theirs, GET, WHOLE)).flock
+        reply = (await two.afr.lk(two.call, theirs, GET, WHOLE)).flock
 
-        assert (answer.type, answer.start, answer.length) == (LockType.WRITE, 3, 4)
+        assert (reply.type, reply.start, reply.length) == (LockType.WRITE, 3, 4)
         assert (await one.afr.lk(one.call, mine, GET, WHOLE)).flock.type == LockType.UNLOCK
 
 
 @in_virtual_time
-async def test_only_what_is_still_locked_is_taken_once_more() -> None:
+async def test_reconnect_reacquires_only_ranges_still_locked() -> None:
     async with stage(3, clients=2) as (one, two):
         mine, theirs = await both(one, two)
         await lock(one, mine, Flock(LockType.WRITE, 0, 100))
@@ -90,8 +89,8 @@ async def test_only_what_is_still_locked_is_taken_once_more() -> None:
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("how", ["flush", "release", "disconnect"])
-def test_what_was_given_back_otherwise_is_not_taken_once_more(how: str, backend: str) -> None:
-    async def play() -> None:
+def test_implicitly_released_lock_is_not_reacquired(how: str, backend: str) -> None:
+    async def main() -> None:
         async with stage(3, clients=2) as (one, two):
             mine, theirs = await both(one, two)
             await lock(one, mine)
@@ -108,13 +107,13 @@ def test_what_was_given_back_otherwise_is_not_taken_once_more(how: str, backend:
             assert len(one.afr.application_locks.held) == 0
             assert await lock(two, theirs) == 0
 
-    run(play, 0, backend)
+    run(main, 0, backend)
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("how", ["unlock", "flush", "release", "disconnect"])
-def test_what_is_given_back_while_it_is_taken_once_more_is_left_nowhere(how: str, backend: str) -> None:
-    async def play() -> None:
+def test_lock_released_during_reacquisition_is_not_leaked(how: str, backend: str) -> None:
+    async def main() -> None:
         async with stage(3, clients=2) as (one, two):
             mine, theirs = await both(one, two)
             await lock(one, mine)
@@ -134,11 +133,11 @@ def test_what_is_given_back_while_it_is_taken_once_more_is_left_nowhere(how: str
             assert one.locks == 0
             assert await lock(two, theirs) == 0
 
-    run(play, 0, backend)
+    run(main, 0, backend)
 
 
 @in_virtual_time
-async def test_an_fd_that_was_opened_while_a_child_was_away_is_locked_there_when_it_is_back() -> None:
+async def test_fd_opened_during_outage_is_locked_on_reconnected_replica() -> None:
     async with stage(3, clients=2) as (one, two):
         _, theirs = await both(one, two)
         await go(0, one)
@@ -147,13 +146,13 @@ async def test_an_fd_that_was_opened_while_a_child_was_away_is_locked_there_when
         await come(0, one)
         assert held_by(one, mine) == [1, 1, 1]
 
-        one.afr.release(mine)  # gives back what was locked through it, on the child where it was opened late as well
+        one.afr.release(mine)  # releases its locks, including those on the replica where it was reopened
         assert one.locks == 0
         assert await lock(two, theirs) == 0
 
 
 @in_virtual_time
-async def test_a_lock_is_taken_on_a_child_as_soon_as_it_has_the_file() -> None:
+async def test_lock_extends_to_replica_once_heal_creates_the_file() -> None:
     async with stage(3, clients=1) as (one,):
         await go(2, one)
         fd = await one.make(b"f", b"text")
@@ -167,8 +166,8 @@ async def test_a_lock_is_taken_on_a_child_as_soon_as_it_has_the_file() -> None:
 
 
 @in_virtual_time
-async def test_a_write_that_comes_with_the_child_goes_there_through_an_fd_that_is_locked() -> None:
-    """No copy is blamed for the moment in which it has come back."""
+async def test_write_on_locked_fd_reaches_just_reconnected_replica() -> None:
+    """A replica is not blamed for a write that coincides with its reconnect."""
     async with stage(3, clients=1) as (one,):
         fd = await one.make(b"f", b"text")
         await lock(one, fd)
@@ -180,17 +179,17 @@ async def test_a_write_that_comes_with_the_child_goes_there_through_an_fd_that_i
         assert not one.marked
 
 
-# --- children that go while a lock is asked for ----------------------------------------------------------------------
+# --- outages during a lock request -----------------------------------------------------------------------------------
 
 
 @in_virtual_time
-async def test_what_a_child_gave_and_has_forgotten_since_is_asked_for_again_before_who_waits_is_told() -> None:
-    """Two of three let it in, and one of them went and came while it waited for the third."""
+async def test_waiter_reacquires_dropped_grants_before_lock_returns() -> None:
+    """Two of three replicas grant the lock, and reconnect while the client waits for the third."""
     async with stage(3, clients=2) as (one, two):
         mine, theirs = await both(one, two)
         for connection in one.connections:
             await connection.lk(one.call, mine, SET, WHOLE)
-        answer = waiting(two, theirs)
+        reply = waiting(two, theirs)
         await anyio.sleep(1)
         for connection in one.connections[:2]:
             await connection.lk(one.call, mine, SET, UNLOCK)
@@ -201,29 +200,29 @@ async def test_what_a_child_gave_and_has_forgotten_since_is_asked_for_again_befo
             await come(child, two)
         await one.connections[2].lk(one.call, mine, SET, UNLOCK)
 
-        assert await answer == 0
+        assert await reply == 0
         assert held_by(two, theirs) == [1, 1, 1]
 
 
 @in_virtual_time
-async def test_who_was_let_in_by_a_quorum_that_stays_is_granted_and_gets_the_rest_later() -> None:
+async def test_lock_granted_by_quorum_later_extends_to_reconnected_replica() -> None:
     async with stage(3, clients=2) as (one, two):
         mine, theirs = await both(one, two)
         await lock(one, mine)
-        answer = waiting(two, theirs)
+        reply = waiting(two, theirs)
         await anyio.sleep(1)
         await go(0, two)
         await come(0, two)
         await anyio.sleep(1)
         await lock(one, mine, UNLOCK)
 
-        assert await answer == 0
+        assert await reply == 0
         await anyio.sleep(5)
         assert held_by(two, theirs) == [1, 1, 1]
 
 
 @in_virtual_time
-async def test_a_lock_whose_answer_is_lost_counts_as_held_only_once_it_is_there() -> None:
+async def test_lost_lock_request_is_retried_in_background() -> None:
     async with stage(3, clients=2) as (one, two):
         mine, theirs = await both(one, two)
         one.connections[1].refuses["lk"] = REQUEST_LOST
@@ -236,11 +235,11 @@ async def test_a_lock_whose_answer_is_lost_counts_as_held_only_once_it_is_there(
         assert await lock(two, theirs) == errno.EAGAIN
 
 
-# --- clusters of clusters, and limits --------------------------------------------------------------------------------
+# --- many locks, several owners, and errors --------------------------------------------------------------------------
 
 
 @in_virtual_time
-async def test_an_fd_of_hundreds_of_ranges_keeps_them_all() -> None:
+async def test_hundreds_of_locked_ranges_are_reacquired_after_reconnect() -> None:
     async with stage(3, clients=1) as (one,):
         fd = await one.make(b"f", b"text")
         for number in range(200):
@@ -256,7 +255,7 @@ async def test_an_fd_of_hundreds_of_ranges_keeps_them_all() -> None:
 
 
 @in_virtual_time
-async def test_hundreds_of_files_are_locked_once_more() -> None:
+async def test_locks_on_hundreds_of_files_are_reacquired_after_reconnect() -> None:
     async with stage(3, clients=1) as (one,):
         fds = [await one.make(b"%d" % number) for number in range(200)]
         for fd in fds:
@@ -274,7 +273,7 @@ async def test_hundreds_of_files_are_locked_once_more() -> None:
 
 
 @in_virtual_time
-async def test_the_locks_of_two_owners_through_two_fds_are_kept_apart() -> None:
+async def test_locks_of_two_owners_stay_separate_after_reconnect() -> None:
     async with stage(3, clients=1) as (one,):
         first = await one.make(b"f", b"text")
         second = await one.open(b"f", os.O_RDWR)
@@ -293,11 +292,11 @@ async def test_the_locks_of_two_owners_through_two_fds_are_kept_apart() -> None:
 
 
 @in_virtual_time
-async def test_a_lock_that_no_child_can_give_fails_as_it_does_there() -> None:
+async def test_invalid_lock_request_fails_with_einval() -> None:
     async with stage(3, clients=1) as (one,):
         fd = await one.make(b"f", b"text")
-        nobody = one.call.owned_by(bytes(8))
-        assert await refusal(one.afr.lk(nobody, fd, SET, WHOLE)) == errno.EINVAL
-        assert await refusal(one.afr.lk(nobody, fd, WAIT, WHOLE)) == errno.EINVAL
+        null_owner = one.call.owned_by(bytes(8))
+        assert await refusal(one.afr.lk(null_owner, fd, SET, WHOLE)) == errno.EINVAL
+        assert await refusal(one.afr.lk(null_owner, fd, WAIT, WHOLE)) == errno.EINVAL
         assert await refusal(one.afr.lk(one.call, fd, SET, Flock(LockType.WRITE, -1))) == errno.EINVAL
         assert one.locks == 0

@@ -1,4 +1,4 @@
-"""A person says that a child is to be filled: a replaced disk, or one more."""
+"""`accept` admits a replaced or additional disk and resyncs it."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 @pytest.mark.parametrize("count", [2, 3])
-async def test_a_replaced_disk_is_filled_once_it_is_accepted(count: int) -> None:
+async def test_replaced_disk_is_resynced_after_accept(count: int) -> None:
     stores = await used(count)
-    for place in range(count):
-        stores[place] = MemoryStore()
+    for slot in range(count):
+        stores[slot] = MemoryStore()
         async with mirror_of_stores(stores) as bench:
-            await filled(bench, f"b{place}")
+            await filled(bench, f"b{slot}")
         async with mirror_of_stores(stores) as bench:
             assert afr_of(bench).replicas.up == set(range(count))
 
 
-async def test_what_an_accepted_brick_has_had_before_never_wins() -> None:
-    """It stood here once, is older than its marks say, and blames the others."""
+async def test_old_contents_of_accepted_brick_never_win() -> None:
+    """The brick is a former replica. It is older than its changelog shows, and blames the other replica."""
     stores = await used(2)
     old, stores[1] = stores[1], MemoryStore()
     async with mirror_of_stores(stores) as bench:
@@ -50,7 +50,7 @@ async def test_what_an_accepted_brick_has_had_before_never_wins() -> None:
         assert await bench.read("d/g") == b"new"
 
 
-async def test_the_healer_fills_an_accepted_child_by_itself() -> None:
+async def test_background_healer_resyncs_accepted_replica() -> None:
     stores = await used(2)
     stores[0] = MemoryStore()
     async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
@@ -60,17 +60,17 @@ async def test_the_healer_fills_an_accepted_child_by_itself() -> None:
 
 
 @pytest.mark.parametrize("done", range(8))
-async def test_an_acceptance_that_was_cut_off_can_be_repeated(done: int) -> None:
+async def test_interrupted_accept_can_be_repeated(done: int) -> None:
     stores = await used(3)
     stores[1] = MemoryStore()
     fops = itertools.count()
 
-    def dies(name: str, args: tuple[Any, ...]) -> OSError | None:
+    def fail_from_step(name: str, args: tuple[Any, ...]) -> OSError | None:
         return fail(errno.EIO) if name in ("xattrop", "setxattr") and next(fops) >= done else None
 
     async with mirror_of_stores(stores) as bench:
         for switch in bench.switches:
-            switch.refuse = dies
+            switch.refuse = fail_from_step
         try:
             await afr_of(bench).accept("b1")
         except OSError:
@@ -82,7 +82,7 @@ async def test_an_acceptance_that_was_cut_off_can_be_repeated(done: int) -> None
 
 
 @pytest.mark.both_loops
-async def test_other_clients_hear_of_an_acceptance(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_other_clients_admit_accepted_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitor, "RETRY_SECONDS", 0.01)
     stores = await used(2)
     stores[1] = MemoryStore()
@@ -94,7 +94,7 @@ async def test_other_clients_hear_of_an_acceptance(monkeypatch: pytest.MonkeyPat
         assert rejected(afr_of(other)) == {}
 
 
-async def test_a_child_is_accepted_only_when_all_others_can_be_asked() -> None:
+async def test_accept_requires_all_other_replicas_online() -> None:
     stores = await used(3)
     stores[1] = MemoryStore()
     async with mirror_of_stores(stores, off=[2], quorum_type="none") as bench:
@@ -104,7 +104,7 @@ async def test_a_child_is_accepted_only_when_all_others_can_be_asked() -> None:
         assert "b2" in str(caught.value)
 
 
-async def test_a_child_that_is_known_stays_who_it_is_and_is_filled() -> None:
+async def test_accepting_existing_member_keeps_its_identity() -> None:
     stores = await used(2)
     before = [identity(store) for store in stores]
     async with mirror_of_stores(stores) as bench:
@@ -112,7 +112,7 @@ async def test_a_child_that_is_known_stays_who_it_is_and_is_filled() -> None:
     assert [identity(store) for store in stores] == before
 
 
-async def test_what_a_known_child_knows_better_is_not_overwritten() -> None:
+async def test_accepting_existing_member_keeps_its_newer_files() -> None:
     async with mirror_of_stores(await used(2)) as bench:
         with bench.without(0):
             await bench.write("better", b"only b1 has it")
@@ -120,15 +120,15 @@ async def test_what_a_known_child_knows_better_is_not_overwritten() -> None:
         assert await bench.read("better") == b"only b1 has it"
 
 
-async def test_one_more_child_is_accepted_and_filled() -> None:
+async def test_additional_replica_is_accepted_and_resynced() -> None:
     stores = [*await used(2), MemoryStore()]
     async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).replicas.up == {0, 1}
         await filled(bench, "b2")
 
 
-async def test_a_child_that_reaches_the_disk_of_another_one_is_not_accepted() -> None:
-    """As after a typing error in a port. A clone of the disk is another disk, and may be filled."""
+async def test_accept_refuses_child_backed_by_another_replicas_disk() -> None:
+    """A mistyped port can cause this. A clone is a different disk, and can be accepted."""
     stores = await used(3)
     one, three = Memory("m0", store=stores[0]), Memory("m2", store=stores[2])
     afr = Afr("mirror", [Switch("b0", (one,)), Switch("b1", (one,)), Switch("b2", (three,))], self_heal_daemon=False)

@@ -1,4 +1,4 @@
-"""An afr knows its children: a disk that is none of its copies takes no part, and is neither read nor written."""
+"""Admission by identity: a disk that is not a replica of this mirror is neither read nor written."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 # --- first use -------------------------------------------------------------------------------------------------------
 
 
-async def test_at_first_use_each_child_gets_its_own_id_and_those_of_all() -> None:
+async def test_first_use_stores_own_and_peer_ids_on_each_replica() -> None:
     stores = disks(3)
     async with mirror_of_stores(stores) as bench:
         assert bench.top.state is State.UP
@@ -53,10 +53,10 @@ async def test_at_first_use_each_child_gets_its_own_id_and_those_of_all() -> Non
             assert each is not None
             assert each.own == each.everyone[number] != NO_ID
             assert each.everyone == tuple(other.own for other in found if other is not None)
-        assert bench.marks() == [{}, {}, {}], "an id is no mark"
+        assert bench.marks() == [{}, {}, {}], "ids must not count as pending counters"
 
 
-async def test_first_use_waits_for_every_child_and_names_the_missing_one() -> None:
+async def test_first_use_waits_for_and_names_offline_child() -> None:
     stores = disks(2)
     async with mirror_of_stores(stores, off=[1]) as bench:
         assert bench.top.state is State.DOWN
@@ -72,8 +72,8 @@ async def test_first_use_waits_for_every_child_and_names_the_missing_one() -> No
         assert bench.images_equal()
 
 
-async def test_empty_mount_points_are_no_new_mirror_for_a_client_that_has_used_the_disks() -> None:
-    """First the disk b1 was unmounted, then b0. The files would seem to be gone, and new ones would go elsewhere."""
+async def test_running_client_does_not_initialize_empty_mount_points() -> None:
+    """Both disks are unmounted in turn. A new mirror there would hide the files and store new ones elsewhere."""
     first, empty = (await used(2))[0], disks(2)
     async with mirror_of_stores([first, empty[1]]) as bench:
         assert afr_of(bench).replicas.up == {0}
@@ -85,16 +85,16 @@ async def test_empty_mount_points_are_no_new_mirror_for_a_client_that_has_used_t
 
 
 @pytest.mark.parametrize("written", range(4))
-async def test_the_next_client_completes_a_first_use_that_was_killed(written: int) -> None:
+async def test_next_client_completes_interrupted_first_use(written: int) -> None:
     """The client is killed after any number of the writes of a first use."""
     stores = disks(3)
     left = itertools.count(1)
 
-    def dies(name: str, args: tuple[Any, ...]) -> OSError | None:
+    def fail_from_step(name: str, args: tuple[Any, ...]) -> OSError | None:
         return fail(errno.ENOTCONN) if name == "setxattr" and next(left) > written else None
 
     bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
-    switches = [Switch(f"b{number}", (brick,), refuse=dies) for number, brick in enumerate(bricks)]
+    switches = [Switch(f"b{number}", (brick,), refuse=fail_from_step) for number, brick in enumerate(bricks)]
     async with Graph(Afr("mirror", switches)) as graph:
         assert (graph.top.state is State.UP) == (written == 3), "two of three know each other by then"
     assert sum(identity(store) is not None for store in stores) == min(written, 3)
@@ -107,8 +107,8 @@ async def test_the_next_client_completes_a_first_use_that_was_killed(written: in
 
 @pytest.mark.parametrize("child", [0, 1])
 @pytest.mark.parametrize("fop", ["lookup", "setxattr"])
-async def test_two_clients_that_start_at_once_give_out_one_set_of_ids(child: int, fop: str) -> None:
-    """The first client is held back at one fop. Its answer is out of date when the second client is done."""
+async def test_concurrent_first_use_assigns_one_set_of_ids(child: int, fop: str) -> None:
+    """One fop of the first client is delayed, so its reply is stale once the second client has finished."""
     stores = disks(2)
     switches = [Switch(f"b{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(stores)]
     gate = Gate(switches[child], fop)
@@ -126,10 +126,10 @@ async def test_two_clients_that_start_at_once_give_out_one_set_of_ids(child: int
         assert len({each.everyone for each in found if each is not None}) == 1
 
 
-# --- afterwards ------------------------------------------------------------------------------------------------------
+# --- after first use -------------------------------------------------------------------------------------------------
 
 
-async def test_after_first_use_a_mirror_starts_with_a_child_down() -> None:
+async def test_initialized_mirror_starts_with_one_replica_offline() -> None:
     stores = await used(2)
     async with mirror_of_stores(stores, off=[0]) as bench:
         assert bench.top.state is State.UP
@@ -141,7 +141,7 @@ async def test_after_first_use_a_mirror_starts_with_a_child_down() -> None:
 
 @pytest.mark.parametrize("empty", [0, 1])
 @pytest.mark.parametrize("other_first", [False, True])
-async def test_an_empty_mount_point_stays_out_and_deletes_nothing(empty: int, other_first: bool) -> None:
+async def test_empty_mount_point_is_quarantined_and_deletes_nothing(empty: int, other_first: bool) -> None:
     stores = await used(2)
     kept = stores[empty]
     stores[empty] = MemoryStore()
@@ -167,7 +167,7 @@ async def test_an_empty_mount_point_stays_out_and_deletes_nothing(empty: int, ot
         assert await bench.read("d/g") == b"goes on"
 
 
-async def test_an_empty_mount_point_does_not_count_for_the_quorum() -> None:
+async def test_empty_mount_point_does_not_count_towards_quorum() -> None:
     stores = await used(3)
     stores[0], stores[2] = disks(2)
     async with mirror_of_stores(stores) as bench:
@@ -175,7 +175,7 @@ async def test_an_empty_mount_point_does_not_count_for_the_quorum() -> None:
         assert rejected(afr_of(bench)) == {"b0": Reject.BLANK, "b2": Reject.BLANK}
 
 
-async def test_swapped_bricks_stay_out() -> None:
+async def test_swapped_bricks_are_rejected_as_misplaced() -> None:
     stores = await used(3)
     stores[1], stores[2] = stores[2], stores[1]
     async with mirror_of_stores(stores, quorum_type="none") as bench:
@@ -190,7 +190,7 @@ async def test_swapped_bricks_stay_out() -> None:
         assert caught.value.errno == errno.EINVAL
 
 
-async def test_two_swapped_bricks_of_two_are_no_mirror() -> None:
+async def test_mirror_with_both_bricks_swapped_stays_down_and_refuses_accept() -> None:
     stores = await used(2)
     async with mirror_of_stores(reversed(stores)) as bench:
         assert bench.top.state is State.DOWN
@@ -200,27 +200,27 @@ async def test_two_swapped_bricks_of_two_are_no_mirror() -> None:
             assert caught.value.errno == errno.EINVAL
 
 
-@pytest.mark.parametrize("place", [0, 1, 2])
-async def test_a_brick_of_another_volume_stays_out(place: int) -> None:
+@pytest.mark.parametrize("slot", [0, 1, 2])
+async def test_foreign_brick_is_quarantined_and_left_unmodified(slot: int) -> None:
     stores, others = await used(3), await used(3)
-    stores[place] = others[place]
-    before = others[place].image()
+    stores[slot] = others[slot]
+    before = others[slot].image()
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).replicas.up == {0, 1, 2} - {place}
-        assert rejected(afr_of(bench)) == {f"b{place}": Reject.FOREIGN}
+        assert afr_of(bench).replicas.up == {0, 1, 2} - {slot}
+        assert rejected(afr_of(bench)) == {f"b{slot}": Reject.FOREIGN}
         await bench.write("d/f", b"new")
         await afr_of(bench).heal(full=True)
-        assert others[place].image() == before
+        assert others[slot].image() == before
 
 
-async def test_a_brick_of_another_volume_is_not_taken_for_a_copy_that_belongs_at_another_place() -> None:
-    """To swap the directories would not help."""
+async def test_foreign_brick_is_not_reported_as_misplaced() -> None:
+    """Swapping the directories would not help."""
     stores, others = await used(2), await used(2)
     async with mirror_of_stores([stores[0], others[0]]) as bench:
         assert rejected(afr_of(bench))["b1"] is Reject.FOREIGN
 
 
-async def test_a_brick_of_another_volume_does_not_take_the_place_of_one_that_serves() -> None:
+async def test_foreign_brick_does_not_displace_serving_replica() -> None:
     stores, others = await used(2), await used(2)
     async with mirror_of_stores([others[0], stores[1]], off=[0]) as bench:
         bench.switches[0].turn(True)
@@ -233,7 +233,7 @@ async def test_a_brick_of_another_volume_does_not_take_the_place_of_one_that_ser
 
 @pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.EPERM, errno.EROFS])
 @pytest.mark.parametrize("child", [0, 1])
-async def test_if_a_child_refuses_ids_no_child_is_checked(
+async def test_identity_checks_are_disabled_if_child_refuses_id_xattr(
     code: int, child: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     stores = disks(2)
@@ -247,7 +247,7 @@ async def test_if_a_child_refuses_ids_no_child_is_checked(
 
 
 @pytest.mark.parametrize("child", [0, 1])
-async def test_if_a_child_drops_its_id_without_an_error_no_child_is_checked(child: int) -> None:
+async def test_identity_checks_are_disabled_if_child_silently_drops_id(child: int) -> None:
     switches = [Switch(f"b{number}", (Memory(f"m{number}"),)) for number in range(2)]
     node = switches[child]
 
@@ -263,7 +263,7 @@ async def test_if_a_child_drops_its_id_without_an_error_no_child_is_checked(chil
         assert not top.monitor.checking
 
 
-async def test_a_child_that_is_asked_again_stays_known() -> None:
+async def test_reprobed_replica_stays_admitted() -> None:
     async with mirror_of_stores(disks(2)) as bench:
         for switch in bench.switches:
             switch.rise(ChildChanged(switch))
@@ -271,7 +271,7 @@ async def test_a_child_that_is_asked_again_stays_known() -> None:
         assert afr_of(bench).replicas.up == {0, 1}
 
 
-async def test_with_the_option_off_no_id_is_written_and_all_children_take_part() -> None:
+async def test_known_children_off_admits_all_and_writes_no_ids() -> None:
     stores = disks(2)
     async with mirror_of_stores(stores, off=[1], known_children=False) as bench:
         assert bench.top.state is State.UP
@@ -280,7 +280,7 @@ async def test_with_the_option_off_no_id_is_written_and_all_children_take_part()
     assert [identity(store) for store in stores] == [None, None]
 
 
-async def test_the_option_can_be_written_in_a_spec() -> None:
+async def test_known_children_option_is_parsed_from_spec() -> None:
     afr = link(parse(SPEC)).find(Afr)[0]
 
     assert not afr.known_children
@@ -299,7 +299,7 @@ end-volume
 
 
 @pytest.mark.both_loops
-async def test_a_root_that_cannot_be_looked_up_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_root_lookup_is_retried_until_replica_is_admitted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitor, "RETRY_SECONDS", 0.01)
     stores = await used(2)
     switches = [Switch(f"b{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(stores)]
@@ -314,8 +314,8 @@ async def test_a_root_that_cannot_be_looked_up_is_asked_again(monkeypatch: pytes
                 await graph.next_change()
 
 
-async def test_a_copy_that_is_away_is_down_and_not_kept_out_whatever_other_programs_do() -> None:
-    """Another program has changed something meanwhile. No advice says to accept a copy that is only away."""
+async def test_offline_replica_is_not_quarantined_after_other_clients_write() -> None:
+    """No hint may suggest accepting a replica that is merely offline."""
     stores = await used(3)
     async with mirror_of_stores(stores) as bench:
         bench.switches[0].turn(False)
@@ -329,14 +329,14 @@ async def test_a_copy_that_is_away_is_down_and_not_kept_out_whatever_other_progr
         assert afr_of(bench).replicas.up == {0, 1, 2}
 
 
-# --- in trees --------------------------------------------------------------------------------------------------------
+# --- nested clusters -------------------------------------------------------------------------------------------------
 
 
 def pair(name: str, stores: list[MemoryStore]) -> Afr:
     return Afr(name, [Memory(f"{name}{number}", store=store) for number, store in enumerate(stores)])
 
 
-async def test_each_level_of_a_tree_knows_its_own_children() -> None:
+async def test_nested_mirrors_store_separate_ids_per_level() -> None:
     stores = disks(4)
     top = Afr("top", [pair("left", stores[:2]), pair("right", stores[2:])])
     async with Graph(top) as graph:
@@ -351,7 +351,7 @@ async def test_each_level_of_a_tree_knows_its_own_children() -> None:
         assert uppers[0] == uppers[1] != uppers[2] == uppers[3]
 
 
-async def test_a_spec_lists_copies_in_any_order_but_not_under_the_names_of_others() -> None:
+async def test_spec_may_reorder_replicas_but_not_swap_their_names() -> None:
     stores = disks(3)
     listed = [(name, store) for name, store in zip("abc", stores, strict=True)]
 
@@ -376,7 +376,7 @@ async def test_a_spec_lists_copies_in_any_order_but_not_under_the_names_of_other
         assert afr.replicas.up == {0, 1, 2}
 
 
-async def test_swapped_pairs_and_a_replaced_disk_below_are_found_at_their_own_level() -> None:
+async def test_nested_mirrors_detect_wrong_disks_at_the_right_level() -> None:
     stores = disks(4)
     async with Graph(Afr("top", [pair("left", stores[:2]), pair("right", stores[2:])])) as graph:
         assert await graph.up(5)
@@ -396,7 +396,7 @@ async def test_swapped_pairs_and_a_replaced_disk_below_are_found_at_their_own_le
         assert left.replicas.up == {0, 1}
 
 
-async def test_a_mirror_of_unifies_knows_its_children() -> None:
+async def test_mirror_of_unifies_rejects_swapped_children() -> None:
     stores = disks(6)
 
     def pool(name: str, stores: list[MemoryStore]) -> Translator:
@@ -418,7 +418,7 @@ async def test_a_mirror_of_unifies_knows_its_children() -> None:
             assert len(afr.replicas.up) == (2 if state is State.UP else 0)
 
 
-async def test_applications_neither_see_nor_set_ids() -> None:
+async def test_applications_cannot_read_or_set_replica_ids() -> None:
     async with volgraph.open(Afr("mirror", [Memory("a"), Memory("b")])) as volume:
         assert await volume.listxattr("/") == []
         with pytest.raises(PermissionError):
@@ -431,7 +431,7 @@ async def test_applications_neither_see_nor_set_ids() -> None:
         assert KEY not in (reply.xdata or {})
 
 
-async def test_healing_attributes_leaves_ids_alone() -> None:
+async def test_metadata_heal_preserves_replica_ids() -> None:
     stores = await used(2)
     before = [identity(store) for store in stores]
     async with mirror_of_stores(stores, off=[1]) as bench:
@@ -443,24 +443,24 @@ async def test_healing_attributes_leaves_ids_alone() -> None:
     assert [identity(store) for store in stores] == before
 
 
-# --- the verdict -----------------------------------------------------------------------------------------------------
+# --- forgotten and foreign disks -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("forgotten", ["b0", "b1"])
-async def test_a_copy_that_was_forgotten_stays_out_though_the_spec_still_names_it(forgotten: str) -> None:
+async def test_forgotten_replica_is_rejected_although_still_in_spec(forgotten: str) -> None:
     stores = await used(2)
-    place = int(forgotten[1])
-    async with mirror_of_stores(stores, off=[place]) as bench:
+    slot = int(forgotten[1])
+    async with mirror_of_stores(stores, off=[slot]) as bench:
         await bench.write("f", b"newer")
         await afr_of(bench).take_out(forgotten)
 
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).replicas.up == {1 - place}
+        assert afr_of(bench).replicas.up == {1 - slot}
         assert forgotten in rejected(afr_of(bench))
         assert await bench.read("f") == b"newer"
 
 
-async def test_disks_of_different_mirrors_are_not_used_until_a_person_accepts_one() -> None:
+async def test_disks_of_different_mirrors_are_rejected_until_joined() -> None:
     stores = [(await used(2))[0], (await used(2))[1]]
     bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
@@ -477,8 +477,8 @@ async def test_disks_of_different_mirrors_are_not_used_until_a_person_accepts_on
 # --- a disk and its successor ----------------------------------------------------------------------------------------
 
 
-async def drawer() -> tuple[MemoryStore, MemoryStore, MemoryStore]:
-    """The first copy, the second one as it was put into a drawer, and the disk that has taken its place since."""
+async def disks_after_replacement() -> tuple[MemoryStore, MemoryStore, MemoryStore]:
+    """Return the first replica's disk, the second replica's retired disk, and its successor."""
     first, old = await used(2)
     new = MemoryStore()
     async with mirror_of_stores([first, new]) as bench:
@@ -487,8 +487,8 @@ async def drawer() -> tuple[MemoryStore, MemoryStore, MemoryStore]:
     return first, old, new
 
 
-async def test_an_old_disk_in_place_of_a_dead_one_is_filled_from_its_successor() -> None:
-    _, old, new = await drawer()
+async def test_retired_disk_in_another_slot_is_resynced_from_its_successor() -> None:
+    _, old, new = await disks_after_replacement()
     async with mirror_of_stores([old, new], quorum_type="none") as bench:
         assert afr_of(bench).replicas.up == {1}
         assert "accept SPEC b0" in afr_of(bench).kept_out["b0"]
@@ -500,14 +500,14 @@ async def test_an_old_disk_in_place_of_a_dead_one_is_filled_from_its_successor()
         assert await bench.read("d/f") == b"new"
 
 
-async def test_an_old_disk_at_its_place_does_not_serve_beside_its_successor() -> None:
-    _, old, new = await drawer()
+async def test_retired_disk_is_rejected_even_if_successor_is_misplaced() -> None:
+    _, old, new = await disks_after_replacement()
     async with mirror_of_stores([new, old], quorum_type="none") as bench:
         assert not afr_of(bench).replicas.up
         assert rejected(afr_of(bench)) == {"b0": Reject.MISPLACED, "b1": Reject.SUPERSEDED}
 
 
-async def test_the_other_copies_tell_which_disk_is_the_successor() -> None:
+async def test_third_replica_identifies_the_successor_disk() -> None:
     first, old, third = await used(3)
     new = MemoryStore()
     async with mirror_of_stores([first, new, third]) as bench:
@@ -517,11 +517,13 @@ async def test_the_other_copies_tell_which_disk_is_the_successor() -> None:
 
 
 @pytest.mark.parametrize("late", [(), (0,), (0, 2)])
-async def test_an_old_disk_that_comes_back_does_not_serve_a_client_that_has_not_heard_of_its_successor(
+async def test_client_unaware_of_replacement_still_quarantines_retired_disk(
     late: tuple[int, ...],
 ) -> None:
-    """The client runs since before the disk was replaced, and has not seen the new one: it has the old address. The
-    copies that know the new one may answer `late`."""
+    """The client started before the replacement and still has the old address.
+
+    The replicas in `late`, which know the successor, reply late.
+    """
     first, old, third = await used(3)
     async with mirror_of_stores([first, old, third]) as bench:
         bench.switches[1].turn(False)
@@ -538,7 +540,7 @@ async def test_an_old_disk_that_comes_back_does_not_serve_a_client_that_has_not_
         assert afr_of(bench).replicas.members.quarantined == {1}
 
 
-async def test_the_disk_of_another_mirror_does_not_take_over_when_the_last_replica_goes_offline() -> None:
+async def test_foreign_disk_does_not_serve_after_last_replica_disconnects() -> None:
     ours, theirs = await used(2), await used(2)
     async with mirror_of_stores(ours) as bench:
         bench.switches[1].turn(False)

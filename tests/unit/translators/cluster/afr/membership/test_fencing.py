@@ -1,4 +1,4 @@
-"""A child that hangs keeps nobody waiting for longer than `laggard-timeout`; what it does late does no harm."""
+"""A hung replica delays callers by at most `laggard-timeout`, and its late fops do no harm."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ from volgraph.translators.storage.memory import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-# --- who is waited for -----------------------------------------------------------------------------------------------
+# --- when enough replicas have replied -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("kind", "copies", "answered", "good", "decided"),
+    ("kind", "copies", "replied", "good", "decided"),
     [
         ("none", 2, {0: 0}, {0, 1}, True),
         ("none", 2, {0: 0}, {1}, False),
@@ -52,18 +52,18 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
         ("auto", 3, {0: GONE, 2: GONE}, {0, 1, 2}, False),
     ],
 )
-def test_enough_is_a_quorum_of_one_answer_with_a_good_copy_in_it(
-    kind: str, copies: int, answered: dict[int, int], good: set[int], decided: bool
+def test_replies_suffice_when_agreeing_quorum_includes_good_replica(
+    kind: str, copies: int, replied: dict[int, int], good: set[int], decided: bool
 ) -> None:
-    assert enough(answered, (), good, quorum_of(kind, 0, copies)) is decided
+    assert enough(replied, (), good, quorum_of(kind, 0, copies)) is decided
 
 
-def test_those_that_have_taken_the_step_before_count_too() -> None:
+def test_replicas_that_already_completed_step_count_towards_quorum() -> None:
     assert enough({}, {0, 1}, {0, 1, 2}, quorum_of("auto", 0, 3))
     assert not enough({}, {0}, {0, 1, 2}, quorum_of("auto", 0, 3))
 
 
-# --- a change of which one child never hears, or never tells ---------------------------------------------------------
+# --- a replica that hangs during a change ----------------------------------------------------------------------------
 
 
 Work = Callable[[Bench], Awaitable[object]]
@@ -88,32 +88,32 @@ PHASES = [
     (lambda bench: bench.find("f"), "lookup"),
 ]
 MISSED = ("finodelk", "writev", "fsync", "inodelk", "setattr", "entrylk", "create", "rename")
-"""Of these, and of the pre-op, the laggard may have missed the change."""
+"""A straggler that hangs in one of these fops, or in the pre-op, may have missed the change."""
 
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("copies", [2, 3])
 @pytest.mark.parametrize(("work", "fop"), PHASES)
-async def test_a_child_that_hangs_in_any_phase_keeps_nobody(work: Work, fop: str, copies: int) -> None:
+async def test_replica_hanging_in_any_phase_is_fenced_then_healed(work: Work, fop: str, copies: int) -> None:
     async with mirror(copies, laggard_timeout=SOON, read_subvolume="b1") as bench:
         await bench.write("f", b"old")
         gate = hung(bench, fop)
         with anyio.fail_after(LONG):
             await work(bench)
         afr = afr_of(bench)
-        asked = len(bench.switches[1].seen)
+        fop_count = len(bench.switches[1].seen)
 
         assert set(afr.fencing.fenced) == {1}
         assert 1 not in afr.replicas.up
         assert afr.health.startswith("up, replica b1 is fenced")
         if fop in MISSED or (fop.endswith("xattrop") and work is not write):
             assert all("trusted.afr.b1" in marks for number, marks in enumerate(bench.marks()) if number != 1), (
-                "blamed before the caller is answered"
+                "the straggler must be blamed before the fop returns"
             )
         with anyio.fail_after(LONG):
             assert await bench.find("f" if "f" in await bench.names() else "g")
             assert not (await afr.heal()).healed
-        assert len(bench.switches[1].seen) == asked, "nothing is sent to it, and nothing read from it"
+        assert len(bench.switches[1].seen) == fop_count, "a fenced replica must receive no fops"
 
         gate.open()
         assert 1 in afr.replicas.up
@@ -121,12 +121,12 @@ async def test_a_child_that_hangs_in_any_phase_keeps_nobody(work: Work, fop: str
         await healed_in_time(bench)
         name = "f" if "f" in await bench.names() else "g"
         assert await bench.read(name) == (b"new" if work is write else b"old")
-        assert bench.switches[1].seen[-1] == "readv", "it is read again"
+        assert bench.switches[1].seen[-1] == "readv", "the replica must serve reads again"
 
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("fop", ["finodelk", "fxattrop", "writev"])
-async def test_a_connection_that_is_cut_ends_the_fence_though_the_answer_never_comes(fop: str) -> None:
+async def test_disconnect_lifts_fence_without_the_overdue_reply(fop: str) -> None:
     async with mirror(laggard_timeout=SOON) as bench:
         await bench.write("f", b"old")
         gate = hung(bench, fop)
@@ -138,14 +138,14 @@ async def test_a_connection_that_is_cut_ends_the_fence_though_the_answer_never_c
             assert not afr_of(bench).fencing.fenced
         await healed_in_time(bench)
         assert await bench.read("f") == b"new"
-        gate.let_go()  # nobody cares any more
+        gate.let_go()  # the reply is ignored
         assert afr_of(bench).replicas.up == {0, 1}
 
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("returned", [False, True])
-async def test_a_cluster_that_was_down_keeps_no_lock_that_its_own_children_have_granted(returned: bool) -> None:
-    """One of its children was cut off; the other one, that hangs, has not given anything back."""
+async def test_fenced_inner_mirror_releases_locks_after_losing_quorum(returned: bool) -> None:
+    """One of its children is disconnected. The other one hangs, and still holds its locks."""
     bricks = [Memory(f"m{number}") for number in range(3)]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     low = Afr("low", switches[:2], self_heal_daemon=False, quorum_type="fixed", quorum_count=2)
@@ -173,7 +173,7 @@ async def test_a_cluster_that_was_down_keeps_no_lock_that_its_own_children_have_
         switches[0].refuse = refuse
         gate.open()
         with anyio.fail_after(LONG):
-            while bricks[0].locks.held and not refused:  # others need not wait until a quorum of the cluster is back
+            while bricks[0].locks.held and not refused:  # the unlock must not wait for the inner quorum
                 await anyio.lowlevel.checkpoint()
         assert bool(refused) is returned
         switches[0].refuse = lambda name, args: None
@@ -187,7 +187,7 @@ async def test_a_cluster_that_was_down_keeps_no_lock_that_its_own_children_have_
 
 
 @pytest.mark.both_loops
-async def test_the_healer_heals_a_laggard_by_itself_when_it_has_caught_up() -> None:
+async def test_background_healer_heals_straggler_after_it_catches_up() -> None:
     async with mirror(laggard_timeout=SOON, self_heal_daemon=True) as bench:
         await bench.write("f", b"old")
         await afr_of(bench).crawler.rest()
@@ -203,7 +203,7 @@ async def test_the_healer_heals_a_laggard_by_itself_when_it_has_caught_up() -> N
 
 
 @pytest.mark.both_loops
-async def test_status_says_who_is_fenced() -> None:
+async def test_status_names_the_fenced_replica() -> None:
     async with mirror(3, laggard_timeout=SOON) as bench:
         await bench.write("f", b"old")
         gate = hung(bench, "writev", child=2)
@@ -217,7 +217,7 @@ async def test_status_says_who_is_fenced() -> None:
 
 
 @pytest.mark.both_loops
-async def test_a_read_that_hangs_is_answered_by_another_copy() -> None:
+async def test_hung_read_fails_over_to_another_replica() -> None:
     async with mirror(3, laggard_timeout=SOON, read_subvolume="b1") as bench:
         await bench.write("f", b"old")
         fd = await bench.open("f")
@@ -233,7 +233,7 @@ async def test_a_read_that_hangs_is_answered_by_another_copy() -> None:
 
 
 @pytest.mark.both_loops
-async def test_what_is_known_to_be_good_on_a_laggard_alone_is_read_from_no_other_copy() -> None:
+async def test_read_fails_while_only_good_replica_is_fenced() -> None:
     async with mirror(laggard_timeout=SOON) as bench:
         fd = await opened(bench, b"old")
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "writev" else None
@@ -263,11 +263,11 @@ async def test_listing_that_began_on_a_straggler_continues_elsewhere() -> None:
         gate = hung(bench, "create")
         with anyio.fail_after(LONG):
             await bench.create("d")
-        asked = len(bench.switches[1].seen)
+        fop_count = len(bench.switches[1].seen)
         entries += (await bench.top.readdir(bench.call, fd, 1 << 16, entries[-1].offset)).entries
 
         assert sorted(entry.name for entry in entries) == [b"a", b"b", b"c", b"d"]
-        assert len(bench.switches[1].seen) == asked
+        assert len(bench.switches[1].seen) == fop_count
         gate.open()
 
 
@@ -302,11 +302,11 @@ async def test_listing_does_not_continue_on_a_stale_replica() -> None:
         assert caught.value.errno == errno.ENOTCONN
 
 
-# --- who is not left behind ------------------------------------------------------------------------------------------
+# --- replicas that are not fenced ------------------------------------------------------------------------------------
 
 
-async def waits_for(bench: Bench, gate: Gate, work: Work) -> None:
-    """It has not ended after several timeouts, nobody is fenced, and it ends with the answer."""
+async def assert_waits(bench: Bench, gate: Gate, work: Work) -> None:
+    """Assert that `work` outlasts several timeouts without fencing, and completes when the reply arrives."""
     async with gate.holding(work, bench):
         await anyio.sleep(4 * SOON)
         assert gate.busy
@@ -319,21 +319,21 @@ async def waits_for(bench: Bench, gate: Gate, work: Work) -> None:
     assert not any(bench.marks())
 
 
-async def test_without_the_option_every_answer_is_waited_for() -> None:
+async def test_hung_replica_is_not_fenced_without_laggard_timeout() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
-        await waits_for(bench, hung(bench, "writev"), write)
+        await assert_waits(bench, hung(bench, "writev"), write)
 
 
 @pytest.mark.parametrize("options", [{"quorum_type": "fixed", "quorum_count": 2}, {"quorum_type": "auto"}])
-async def test_a_child_that_the_quorum_needs_is_waited_for(options: dict[str, Any]) -> None:
+async def test_replica_needed_for_quorum_is_not_fenced(options: dict[str, Any]) -> None:
     async with mirror(laggard_timeout=SOON, **options) as bench:
         await bench.write("f", b"old")
-        await waits_for(bench, hung(bench, "writev", child=0), write)
+        await assert_waits(bench, hung(bench, "writev", child=0), write)
 
 
 @pytest.mark.both_loops
-async def test_the_only_good_copy_is_waited_for() -> None:
+async def test_write_waits_for_only_good_replica_without_fencing() -> None:
     async with mirror(laggard_timeout=SOON) as bench:
         await bench.write("f", b"old")
         with bench.without(0):
@@ -350,8 +350,8 @@ async def test_the_only_good_copy_is_waited_for() -> None:
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_children_that_are_all_slow_are_not_late(backend: str) -> None:
-    async def play() -> None:
+def test_uniformly_slow_replicas_are_not_fenced(backend: str) -> None:
+    async def main() -> None:
         async with stage(3, laggard_timeout=1.0) as (one,):
             fd = await one.make(b"f", b"old")
             for connection, seconds in zip(one.connections, (20.0, 20.5, 20.9), strict=True):
@@ -362,12 +362,12 @@ def test_children_that_are_all_slow_are_not_late(backend: str) -> None:
             assert not one.marked
             assert one.afr.replicas.up == {0, 1, 2}
 
-    run(play, 0, backend)
+    run(main, 0, backend)
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_who_waits_for_a_lock_that_somebody_holds_everywhere_is_not_late(backend: str) -> None:
-    async def play() -> None:
+def test_waiting_for_contended_lock_does_not_fence_replicas(backend: str) -> None:
+    async def main() -> None:
         async with stage(3, clients=2, laggard_timeout=1.0) as (one, two):
             fd = await one.make(b"f", b"old")
             other = await two.open(b"f")
@@ -382,4 +382,4 @@ def test_who_waits_for_a_lock_that_somebody_holds_everywhere_is_not_late(backend
             assert not one.marked
             assert two.on_disk(0, b"f") == b"two"
 
-    run(play, 0, backend)
+    run(main, 0, backend)

@@ -1,4 +1,4 @@
-"""Others beside a child that does not answer: what it does late does no harm, and what it opens late is closed."""
+"""Fencing with concurrent clients: a straggler's late fops do no harm, and its late opens are released."""
 
 from __future__ import annotations
 
@@ -38,42 +38,42 @@ async def write(bench: Bench) -> None:
     await bench.top.flush(bench.call, fd)
 
 
-# --- others beside a laggard -----------------------------------------------------------------------------------------
+# --- other clients and locks -----------------------------------------------------------------------------------------
 
 LATE_SECONDS = 30.0
 
 
-@pytest.mark.parametrize("laggard", range(3))
+@pytest.mark.parametrize("straggler", range(3))
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_what_comes_late_does_not_land_on_what_another_client_has_written(laggard: int, backend: str) -> None:
-    """The late writer keeps its lock; the other client leaves that copy out, and waits for it once."""
+def test_late_write_does_not_overwrite_other_clients_newer_write(straggler: int, backend: str) -> None:
+    """The late writer keeps its lock. The other client waits for that replica once, and then skips it."""
 
-    async def play() -> None:
+    async def main() -> None:
         async with stage(3, clients=2, laggard_timeout=1.0) as (one, two):
             fd = await one.make(b"f", b"-----")
             other = await two.open(b"f")
-            one.connections[laggard].before["writev"] = LATE_SECONDS
+            one.connections[straggler].before["writev"] = LATE_SECONDS
             began = anyio.current_time()
             await one.write_and_flush(fd, b"late!")
             await two.write_and_flush(other, b"newer")
             assert anyio.current_time() - began < 5
-            assert two.on_disk(laggard, b"f") == b"-----"
-            assert not two.afr.fencing.fenced  # it answers that other client
+            assert two.on_disk(straggler, b"f") == b"-----"
+            assert not two.afr.fencing.fenced  # the replica does reply to this client
             await anyio.sleep(LATE_SECONDS)
             assert not one.afr.fencing.fenced
-            assert two.on_disk(laggard, b"f") == b"late!"
+            assert two.on_disk(straggler, b"f") == b"late!"
             assert await one.read(fd) == await two.read(other) == b"newer"
             assert (await two.afr.heal()).clean
             assert two.alike
             assert not two.marked
             assert two.locks == 0
 
-    run(play, 0, backend)
+    run(main, 0, backend)
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_heal_beside_a_late_write_keeps_nobody_from_writing(backend: str) -> None:
-    async def play() -> None:
+def test_heal_during_late_write_does_not_block_writers(backend: str) -> None:
+    async def main() -> None:
         async with stage(3, clients=2, laggard_timeout=1.0) as (one, two):
             fd = await one.make(b"f", b"-----")
             one.connections[1].before["writev"] = LATE_SECONDS
@@ -90,11 +90,11 @@ def test_a_heal_beside_a_late_write_keeps_nobody_from_writing(backend: str) -> N
             assert two.alike
             assert two.on_disk(1, b"f") == b"newer"
 
-    run(play, 0, backend)
+    run(main, 0, backend)
 
 
 @pytest.mark.both_loops
-async def test_a_lock_that_is_granted_late_is_given_back() -> None:
+async def test_lock_granted_late_by_straggler_is_released() -> None:
     async with mirror(laggard_timeout=SOON) as bench:
         await bench.write("f", b"old")
         gate = hung(bench, "finodelk")
@@ -108,7 +108,7 @@ async def test_a_lock_that_is_granted_late_is_given_back() -> None:
 
 
 @pytest.mark.both_loops
-async def test_a_second_hang_on_the_way_back_is_waited_for_too() -> None:
+async def test_fence_persists_while_cleanup_unlock_hangs() -> None:
     async with mirror(laggard_timeout=SOON) as bench:
         await bench.write("f", b"old")
         write_gate = hung(bench, "writev")
@@ -125,8 +125,8 @@ async def test_a_second_hang_on_the_way_back_is_waited_for_too() -> None:
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_changes_of_other_files_do_not_wait_for_a_child_that_is_fenced(backend: str) -> None:
-    async def play() -> None:
+def test_fenced_replica_does_not_delay_writes_to_other_files(backend: str) -> None:
+    async def main() -> None:
         async with stage(3, laggard_timeout=1.0) as (one,):
             fds = [await one.make(name, b"old") for name in (b"f", b"g", b"h")]
             one.connections[1].before["writev"] = LATE_SECONDS
@@ -137,18 +137,18 @@ def test_changes_of_other_files_do_not_wait_for_a_child_that_is_fenced(backend: 
 
             assert anyio.current_time() - began == pytest.approx(1.0)
 
-    run(play, 0, backend)
+    run(main, 0, backend)
 
 
 @pytest.mark.both_loops
-async def test_a_caller_cancelled_while_a_laggard_is_waited_for_leaves_nothing_half_done() -> None:
+async def test_write_cancelled_while_awaiting_straggler_still_blames_it() -> None:
     async with mirror(laggard_timeout=SOON) as bench:
         await bench.write("f", b"old")
         gate = hung(bench, "writev")
         async with gate.holding(write, bench) as group:
             group.cancel_scope.cancel()
         with anyio.fail_after(LONG):
-            while not afr_of(bench).fencing.fenced:  # noqa: ASYNC110 (nothing tells)
+            while not afr_of(bench).fencing.fenced:  # noqa: ASYNC110 (no event to wait for)
                 await anyio.sleep(0.01)
             await bench.top.flush(bench.call, await bench.open("f"))
 
@@ -158,7 +158,7 @@ async def test_a_caller_cancelled_while_a_laggard_is_waited_for_leaves_nothing_h
 
 
 @pytest.mark.both_loops
-async def test_an_error_of_all_that_answer_is_the_callers_and_leaves_marks() -> None:
+async def test_error_from_all_responsive_replicas_is_raised_and_leaves_changelog() -> None:
     async with mirror(3, laggard_timeout=SOON) as bench:
         await bench.write("f", b"old")
         gate = hung(bench, "writev")
@@ -176,7 +176,7 @@ async def test_an_error_of_all_that_answer_is_the_callers_and_leaves_marks() -> 
 
 
 @pytest.mark.both_loops
-async def test_a_lock_of_an_application_is_held_on_those_that_answer_and_given_back_on_all() -> None:
+async def test_application_lock_skips_straggler_and_is_released_everywhere() -> None:
     async with mirror(3, laggard_timeout=SOON) as bench:
         gfid = await bench.mkdir("d")
         gate = hung(bench, "inodelk")
@@ -190,8 +190,8 @@ async def test_a_lock_of_an_application_is_held_on_those_that_answer_and_given_b
 
 
 @pytest.mark.both_loops
-async def test_who_waits_on_a_laggard_for_a_lock_that_its_fence_keeps_does_not_keep_the_fence() -> None:
-    """Two changes of one name: the first is late on the laggard, and the second waits there for its lock."""
+async def test_transaction_lock_queued_on_straggler_does_not_prolong_fence() -> None:
+    """Two changes of one entry: the first hangs on the straggler, where the second waits for its lock."""
     async with mirror(laggard_timeout=SOON) as bench:
         gate = hung(bench, "mkdir", child=0)
         async with anyio.create_task_group() as group:
@@ -209,7 +209,7 @@ async def test_who_waits_on_a_laggard_for_a_lock_that_its_fence_keeps_does_not_k
 
 
 @pytest.mark.both_loops
-async def test_an_application_that_waits_on_a_laggard_for_a_lock_of_another_does_not_keep_the_fence() -> None:
+async def test_application_lock_queued_on_straggler_does_not_prolong_fence() -> None:
     async with mirror(3, laggard_timeout=SOON) as bench:
         gfid = await bench.mkdir("d")
         first, second = Call(client="a", lk_owner=b"a"), Call(client="b", lk_owner=b"b")
@@ -233,24 +233,24 @@ async def test_an_application_that_waits_on_a_laggard_for_a_lock_of_another_does
 
 
 @pytest.mark.both_loops
-async def test_a_lock_that_was_granted_just_before_it_was_withdrawn_is_not_taken_for_held() -> None:
-    """The grant is on its way still when the lock is given back."""
+async def test_lock_granted_just_before_cancellation_does_not_count_as_held() -> None:
+    """The grant is still in flight when the lock is released."""
     async with clients(copies=2, laggard_timeout=SOON) as (one, two):
         await one.write("f", b"base")
         fd, other = await one.open("f"), await two.open("f")
-        somebody, whole = Call(client="somebody", lk_owner=b"somebody"), METADATA_RANGE_START
+        holder, whole = Call(client="somebody", lk_owner=b"somebody"), METADATA_RANGE_START
         brick, switch = one.bricks[0], one.switches[0]
-        await brick.inodelk(somebody, "mirror", Loc(fd.gfid), LockCommand.SET, Flock(length=whole))
+        await brick.inodelk(holder, "mirror", Loc(fd.gfid), LockCommand.SET, Flock(length=whole))
         grant: ReplyFuture[Any] = ReplyFuture()
         waits: list[ReplyFuture[Any]] = []
         relay = switch.relay
 
         def slow(fop: Any, *args: Any, **kwargs: Any) -> Any:
-            answer = relay(fop, *args, **kwargs)
+            reply = relay(fop, *args, **kwargs)
             if fop.__name__ == "finodelk" and args[3] == LockCommand.WAIT:
-                waits.append(answer)
+                waits.append(reply)
                 return grant
-            return answer
+            return reply
 
         switch.relay = slow  # type: ignore[method-assign]
         switch.seen.clear()
@@ -260,7 +260,7 @@ async def test_a_lock_that_was_granted_just_before_it_was_withdrawn_is_not_taken
                 while not waits:
                     await anyio.lowlevel.checkpoint()
                 await brick.inodelk(
-                    somebody, "mirror", Loc(fd.gfid), LockCommand.SET, Flock(LockType.UNLOCK, length=whole)
+                    holder, "mirror", Loc(fd.gfid), LockCommand.SET, Flock(LockType.UNLOCK, length=whole)
                 )
                 assert brick.locks.held == 1, "granted"
                 while brick.locks.held:
@@ -276,7 +276,7 @@ async def test_a_lock_that_was_granted_just_before_it_was_withdrawn_is_not_taken
 
 
 @pytest.mark.both_loops
-async def test_two_clients_that_fence_the_same_child_both_get_on() -> None:
+async def test_two_clients_fencing_same_replica_both_make_progress() -> None:
     async with clients(copies=3, laggard_timeout=SOON, post_op_delay=0) as (one, two):
         await one.write("f", b"old")
         await two.open("f")
@@ -296,7 +296,7 @@ async def test_two_clients_that_fence_the_same_child_both_get_on() -> None:
         assert await two.read("f") == b"one"
 
 
-# --- files that a laggard opens late ---------------------------------------------------------------------------------
+# --- files that a straggler opens late -------------------------------------------------------------------------------
 
 
 async def opened(one: Person) -> Fd:
@@ -311,13 +311,13 @@ async def opened_as_directory(one: Person) -> Fd:
 
 async def created(one: Person) -> Fd:
     fd = Fd(one.afr.seams.new_gfid(), os.O_RDWR)
-    making = one.call.with_xdata({"gfid-req": fd.gfid})
-    await one.afr.create(making, one.at(b"new"), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644, 0, fd)
+    create_call = one.call.with_xdata({"gfid-req": fd.gfid})
+    await one.afr.create(create_call, one.at(b"new"), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644, 0, fd)
     return fd
 
 
-async def followed(one: Person) -> Fd:
-    """It was away when the file was opened, and is asked to open it when that is next used."""
+async def reopened(one: Person) -> Fd:
+    """Open the file while the replica is offline, so that the next read reopens it there."""
     one.connections[2].go_down()
     fd = await one.open(b"f")
     one.connections[2].come_up()
@@ -325,8 +325,8 @@ async def followed(one: Person) -> Fd:
     return fd
 
 
-async def refused_to_open(one: Person) -> Fd:
-    """Nobody else opens it: so it is open nowhere."""
+async def failed_open(one: Person) -> Fd:
+    """Fail the open on all other replicas, so that the caller gets no open fd."""
     fd = Fd((await one.find(b"f")).gfid, os.O_RDWR)
     for connection in one.connections[:2]:
         connection.refuses["open"] = failing(errno.EMFILE)
@@ -343,22 +343,22 @@ async def refused_to_open(one: Person) -> Fd:
         ("open", opened),
         ("opendir", opened_as_directory),
         ("create", created),
-        ("open", followed),
-        ("open", refused_to_open),
+        ("open", reopened),
+        ("open", failed_open),
     ],
 )
-@pytest.mark.parametrize("after", [0.0, 60.0], ids=["before it opens it", "after it has opened it"])
-def test_what_a_laggard_opens_late_is_closed_there_when_nobody_has_it_open(
+@pytest.mark.parametrize("after", [0.0, 60.0], ids=["released before the late open", "released after it"])
+def test_fd_opened_late_by_straggler_is_not_leaked(
     fop: str, opens: Callable[[Person], Awaitable[Fd]], after: float, backend: str
 ) -> None:
-    async def play() -> None:
+    async def main() -> None:
         async with stage(3, laggard_timeout=1.0, post_op_delay=0) as (one,):
             one.afr.release(await one.make(b"f", b"text"))
             one.connections[2].before[fop] = 30.0
             fd = await opens(one)
             assert one.afr.fencing.fenced == {2}
             await anyio.sleep(after)
-            if opens is not refused_to_open:
+            if opens is not failed_open:
                 one.afr.release(fd)
             await anyio.sleep(60.0)
 
@@ -367,4 +367,4 @@ def test_what_a_laggard_opens_late_is_closed_there_when_nobody_has_it_open(
             left = [inode.open_fds for store in stores for inode in (*store.inodes.values(), *store.unlinked.values())]
             assert not any(left)
 
-    run(play, seed=0, backend=backend)
+    run(main, seed=0, backend=backend)

@@ -1,4 +1,4 @@
-"""A copy that was forgotten comes back. It may have newer files: which version counts, a person decides."""
+"""A forgotten replica returns. It may have newer files, so the operator chooses between the versions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NEWER = b"newer, and acknowledged"
 
 
 async def with_a_newer_copy_forgotten() -> list[MemoryStore]:
-    """Three disks. b1 misses changes; then b2 is lost and b0 is away, and a person forgets b0 and replaces b2."""
+    """Return three disks: b0 is forgotten, b1 has missed changes that b0 has, and b2 is a blank replacement."""
     stores = await used(3)
     async with mirror_of_stores(stores) as bench:
         for name in ("d/same", "d/gone", "d/again"):
@@ -36,7 +36,7 @@ async def with_a_newer_copy_forgotten() -> list[MemoryStore]:
     return stores
 
 
-async def test_what_a_forgotten_copy_knew_better_is_a_conflict_and_never_overwritten() -> None:
+async def test_newer_files_on_forgotten_replica_become_conflicts_on_accept() -> None:
     stores = await with_a_newer_copy_forgotten()
     async with mirror_of_stores(stores) as bench:
         afr = afr_of(bench)
@@ -54,7 +54,7 @@ async def test_what_a_forgotten_copy_knew_better_is_a_conflict_and_never_overwri
         for name in ("d/f", "d/again"):
             with pytest.raises(OSError) as caught:
                 await bench.read(name)
-            assert caught.value.errno == errno.EIO, "neither version is taken for the right one"
+            assert caught.value.errno == errno.EIO, "neither version may be served"
         assert await bench.read("d/new") == NEWER
         assert await bench.read("d/same") == await bench.read("d/gone") == b"old"
 
@@ -66,8 +66,8 @@ async def test_what_a_forgotten_copy_knew_better_is_a_conflict_and_never_overwri
         assert bench.images_equal()
 
 
-async def test_an_empty_copy_on_a_new_disk_is_no_version_of_a_conflict() -> None:
-    """It is the newest one, and would win."""
+async def test_empty_placeholder_on_new_disk_is_not_a_conflict_version() -> None:
+    """It has the newest mtime, and would win."""
     stores = await with_a_newer_copy_forgotten()
     async with mirror_of_stores(stores) as bench:
         afr = afr_of(bench)
@@ -82,7 +82,7 @@ async def test_an_empty_copy_on_a_new_disk_is_no_version_of_a_conflict() -> None
         assert await bench.read("d/f") == NEWER
 
 
-async def test_a_forgotten_copy_that_knew_nothing_better_is_filled() -> None:
+async def test_forgotten_replica_without_newer_files_is_resynced() -> None:
     stores = await used(2)
     async with mirror_of_stores(stores, off=[1]) as bench:
         await bench.write("d/g", b"new")
@@ -100,7 +100,7 @@ async def test_forgetting_fails_if_a_remaining_replica_goes_offline() -> None:
         assert caught.value.errno == errno.ENOTCONN
 
 
-async def test_a_removed_replica_whose_probe_fails_during_accept_keeps_its_blame() -> None:
+async def test_removed_replica_keeps_blame_if_probe_fails_during_accept() -> None:
     """Without its superblock it would pass for a new disk, whose counters are cleared."""
     async with mirror_of_stores(await with_a_newer_copy_forgotten()) as bench:
         removed, source = bench.switches[:2]

@@ -1,4 +1,4 @@
-"""A copy that is an older state of itself (a backup, a snapshot, an old clone of the disk) takes no part."""
+"""Generation numbers quarantine a replica that was rolled back to a backup, a snapshot or an old clone."""
 
 from __future__ import annotations
 
@@ -40,69 +40,67 @@ from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-WHY = Reject.ROLLED_BACK
+ROLLED_BACK = Reject.ROLLED_BACK
 
 
-def key(place: int, name: str = "mirror") -> str:
-    return f"trusted.afr.{name}.{place}.volgraph-milestone"
+def key(slot: int, name: str = "mirror") -> str:
+    return f"trusted.afr.{name}.{slot}.volgraph-milestone"
 
 
-def numbers(store: MemoryStore, name: str = "mirror", count: int = 2) -> list[int]:
-    """The milestones on a root: its own, and those that it has noted of the others."""
+def generations_on(store: MemoryStore, name: str = "mirror", count: int = 2) -> list[int]:
+    """Return the generation numbers on a brick root: its own, and those that it has recorded for its peers."""
     xattrs = store.inodes[ROOT_GFID].xattrs
-    return [int.from_bytes(xattrs.get(key(place, name), b""), "big") for place in range(count)]
+    return [int.from_bytes(xattrs.get(key(slot, name), b""), "big") for slot in range(count)]
 
 
-async def written(stores: Sequence[MemoryStore], data: bytes, off: Sequence[int] = ()) -> None:
-    """Write a file by a program that ends afterwards."""
+async def write_and_exit(stores: Sequence[MemoryStore], data: bytes, off: Sequence[int] = ()) -> None:
+    """Write a file with a client that then exits."""
     async with mirror_of_stores(stores, off) as bench:
         await bench.write("d/f", data)
 
 
-# --- restored copies are kept out ------------------------------------------------------------------------------------
+# --- restored replicas are quarantined -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("count", [2, 3])
-@pytest.mark.parametrize("place", [0, 1])
-async def test_a_copy_that_was_restored_is_neither_read_nor_written_until_it_is_accepted(
-    count: int, place: int
-) -> None:
+@pytest.mark.parametrize("slot", [0, 1])
+async def test_restored_replica_is_quarantined_until_accepted(count: int, slot: int) -> None:
     stores = await used(count)
-    backup = deepcopy(stores[place])
-    await written(stores, b"today")
-    stores[place] = backup
+    backup = deepcopy(stores[slot])
+    await write_and_exit(stores, b"today")
+    stores[slot] = backup
     async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
         afr = afr_of(bench)
-        assert afr.replicas.up == set(range(count)) - {place}
-        assert rejected(afr) == {f"b{place}": WHY}
+        assert afr.replicas.up == set(range(count)) - {slot}
+        assert rejected(afr) == {f"b{slot}": ROLLED_BACK}
         assert await bench.read("d/f") == b"today"
         before = backup.image()
         await bench.write("d/f", b"precious")
         await afr.heal(full=True)
         assert backup.image() == before
-        await filled(bench, f"b{place}")
+        await filled(bench, f"b{slot}")
     async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).replicas.up == set(range(count))
 
 
-async def test_two_of_three_copies_from_one_old_backup_are_no_majority() -> None:
+async def test_two_restored_replicas_do_not_outvote_current_one() -> None:
     stores = await used(3)
     backups = deepcopy(stores[1:])
-    await written(stores, b"precious")
+    await write_and_exit(stores, b"precious")
     stores[1:] = backups
     async with mirror_of_stores(stores) as bench:
         assert bench.top.state is State.DOWN
-        assert rejected(afr_of(bench)) == {"b1": WHY, "b2": WHY}
+        assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK, "b2": ROLLED_BACK}
         await afr_of(bench).accept("b1")
         assert afr_of(bench).replicas.up == {0, 1}
         assert await bench.read("d/f") == b"precious"
         await filled(bench, "b2")
 
 
-async def test_no_child_can_be_filled_from_a_restored_copy() -> None:
+async def test_accept_refuses_restored_replica_as_resync_source() -> None:
     stores = await used(2)
     backup = deepcopy(stores[1])
-    await written(stores, b"today")
+    await write_and_exit(stores, b"today")
     async with mirror_of_stores([stores[0], backup]) as bench:
         with pytest.raises(OSError, match="b0 cannot be filled") as caught:
             await afr_of(bench).accept("b0")
@@ -110,32 +108,32 @@ async def test_no_child_can_be_filled_from_a_restored_copy() -> None:
         assert not any(bench.marks())
 
 
-async def test_copies_that_are_all_restored_from_one_backup_take_part() -> None:
+async def test_replicas_all_restored_from_one_backup_are_admitted() -> None:
     stores = await used(3)
     backups = deepcopy(stores)
-    await written(stores, b"today")
+    await write_and_exit(stores, b"today")
     async with mirror_of_stores(backups) as bench:
         assert afr_of(bench).replicas.up == {0, 1, 2}
         assert await bench.read("d/f") == b"precious"
 
 
-async def test_a_copy_that_is_restored_while_a_program_runs_is_found_when_it_comes_up() -> None:
+async def test_running_client_detects_restored_replica_on_reconnect() -> None:
     stores = await used(2)
     backup = deepcopy(stores[1])
-    await written(stores, b"today")
+    await write_and_exit(stores, b"today")
     async with mirror_of_stores(stores) as bench:
         with bench.without(1):
             bench.bricks[1].store = backup
-        assert rejected(afr_of(bench)) == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
         assert await bench.read("d/f") == b"today"
         bench.switches[0].turn(False)
-        assert bench.top.state is State.DOWN, "what the first copy has noted was true, and stays so"
+        assert bench.top.state is State.DOWN, "the evidence must outlast the witness's connection"
 
 
 @pytest.mark.both_loops
 @in_virtual_time
-async def test_a_copy_that_is_rolled_back_soon_after_it_came_back_is_found() -> None:
-    """Whoever upgrades a server makes a snapshot while it is down, and may put that back minutes later."""
+async def test_rollback_soon_after_reconnect_is_detected() -> None:
+    """An operator who upgrades a server takes a snapshot while it is down, and may restore it minutes later."""
     stores = await used(3)
     async with mirror_of_stores(stores) as bench:
         with bench.without(1):
@@ -144,34 +142,34 @@ async def test_a_copy_that_is_rolled_back_soon_after_it_came_back_is_found() -> 
         await bench.write("d/f", b"today")
         with bench.without(1):
             bench.bricks[1].store = snapshot
-        assert rejected(afr_of(bench)) == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
         assert await bench.read("d/f") == b"today"
 
 
 @pytest.mark.both_loops
 @in_virtual_time
-async def test_an_old_copy_that_comes_and_goes_alone_does_not_catch_up() -> None:
+async def test_repeated_solo_reconnects_do_not_hide_rollback() -> None:
     stores = await used(2)
     backup = deepcopy(stores[1])
-    await written(stores, b"today")
+    await write_and_exit(stores, b"today")
     async with mirror_of_stores([stores[0], backup], off=[0]) as bench:
         for _ in range(3):
             with bench.without(1):
                 pass
             await anyio.sleep(2 * BACK_SECONDS)
     async with mirror_of_stores([stores[0], backup]) as bench:
-        assert rejected(afr_of(bench)) == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
 
 
-async def test_an_old_copy_that_is_written_alone_does_not_catch_up() -> None:
+async def test_solo_writes_on_restored_replica_do_not_hide_rollback() -> None:
     stores = await used(2)
     backup = deepcopy(stores[1])
-    await written(stores, b"today")
+    await write_and_exit(stores, b"today")
     for name in "xyz":
         async with mirror_of_stores([stores[0], backup], off=[0]) as bench:
             await bench.write(name, b"alone")
     async with mirror_of_stores([stores[0], backup]) as bench:
-        assert rejected(afr_of(bench)) == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
         await afr_of(bench).accept("b1")
         assert (await afr_of(bench).heal(full=True)).clean
         assert [await bench.read(path) for path in ("d/f", "x")] == [b"today", b"alone"]
@@ -180,13 +178,11 @@ async def test_an_old_copy_that_is_written_alone_does_not_catch_up() -> None:
 
 @pytest.mark.parametrize("generation_numbers", [1, 2, 3, 5])
 @pytest.mark.parametrize("first_back", ["with both", "with the third"])
-async def test_an_old_copy_does_not_catch_up_beside_a_third_that_was_away(
-    generation_numbers: int, first_back: str
-) -> None:
+async def test_writes_with_stale_third_replica_do_not_hide_rollback(generation_numbers: int, first_back: str) -> None:
     stores = await used(3)
     backup = deepcopy(stores[0])
     for data in (b"yesterday", b"today"):
-        await written(stores, data, off=[2])
+        await write_and_exit(stores, data, off=[2])
     stores[0] = backup
     for number in range(generation_numbers):
         async with mirror_of_stores(stores, off=[1]) as bench:
@@ -195,7 +191,7 @@ async def test_an_old_copy_does_not_catch_up_beside_a_third_that_was_away(
         async with mirror_of_stores(stores, off=[0]) as bench:
             await afr_of(bench).heal()
     async with mirror_of_stores(stores) as bench:
-        assert rejected(afr_of(bench)) == {"b0": WHY}
+        assert rejected(afr_of(bench)) == {"b0": ROLLED_BACK}
         await afr_of(bench).heal()
         await afr_of(bench).accept("b0")
         assert (await afr_of(bench).heal(full=True)).clean
@@ -205,7 +201,7 @@ async def test_an_old_copy_does_not_catch_up_beside_a_third_that_was_away(
         assert bench.images_equal()
 
 
-async def test_copies_that_are_away_by_turns_are_no_older_states() -> None:
+async def test_alternating_outages_are_not_mistaken_for_rollback() -> None:
     stores = await used(3)
     for pair in itertools.product([(), (0,), (1,), (2,)], repeat=2):
         for off in pair:
@@ -215,13 +211,13 @@ async def test_copies_that_are_away_by_turns_are_no_older_states() -> None:
                 await bench.write("d/f", b"new")
 
 
-async def test_the_others_are_no_older_states_beside_a_copy_that_was_accepted_just_now() -> None:
-    """They have passed their last milestones without it."""
+async def test_accepting_replica_does_not_make_peers_look_rolled_back() -> None:
+    """The peers advanced their last generations without it."""
     stores = await used(3)
     backup = deepcopy(stores[0])
-    await written(stores, b"yesterday")
+    await write_and_exit(stores, b"yesterday")
     stores[0] = backup
-    await written(stores, b"today")
+    await write_and_exit(stores, b"today")
     async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b0")
         killed = deepcopy(stores)
@@ -229,26 +225,26 @@ async def test_the_others_are_no_older_states_beside_a_copy_that_was_accepted_ju
         assert not afr_of(bench).replicas.members.rolled_back
 
 
-@pytest.mark.parametrize("way_out", ["accept", "forget", "replace"])
-async def test_a_restored_copy_that_was_found_out_is_not_used_alone(way_out: str) -> None:
+@pytest.mark.parametrize("recovery", ["accept", "forget", "replace"])
+async def test_detected_restored_replica_does_not_serve_alone(recovery: str) -> None:
     stores = await used(2)
     backup = deepcopy(stores[1])
-    await written(stores, b"today")
+    await write_and_exit(stores, b"today")
     stores[1] = backup
     async with mirror_of_stores(stores):
         pass
     async with mirror_of_stores(stores, off=[0]) as bench:
         assert bench.top.state is State.DOWN
         assert rejected(afr_of(bench))["b1"] is Reject.INCOMPLETE
-        if way_out == "forget":
+        if recovery == "forget":
             await afr_of(bench).take_out("b0")
-    if way_out != "forget":
-        stores[0] = stores[0] if way_out == "accept" else disks(1)[0]
+    if recovery != "forget":
+        stores[0] = stores[0] if recovery == "accept" else disks(1)[0]
         async with mirror_of_stores(stores) as bench:
-            await afr_of(bench).accept("b1" if way_out == "accept" else "b0")
+            await afr_of(bench).accept("b1" if recovery == "accept" else "b0")
             assert (await afr_of(bench).heal(full=True)).clean
     async with mirror_of_stores(stores, off=[0]) as bench:
-        assert await bench.read("d/f") == (b"today" if way_out == "accept" else b"precious")
+        assert await bench.read("d/f") == (b"today" if recovery == "accept" else b"precious")
 
 
 async def replace_first(stores: list[MemoryStore]) -> None:
@@ -258,13 +254,13 @@ async def replace_first(stores: list[MemoryStore]) -> None:
         assert (await afr_of(bench).heal(full=True)).clean
 
 
-async def test_a_backup_from_before_the_other_disk_was_replaced_is_the_one_that_is_kept_out() -> None:
+async def test_backup_predating_peer_replacement_is_quarantined() -> None:
     stores = await used(2)
     backup = deepcopy(stores[1])
     await replace_first(stores)
-    await written(stores, b"today")
+    await write_and_exit(stores, b"today")
     async with mirror_of_stores([stores[0], backup]) as bench:
-        assert rejected(afr_of(bench)) == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
         await afr_of(bench).accept("b1")
         assert (await afr_of(bench).heal(full=True)).clean
         assert await bench.read("d/f") == b"today"
@@ -273,18 +269,18 @@ async def test_a_backup_from_before_the_other_disk_was_replaced_is_the_one_that_
 
 @pytest.mark.parametrize("restored", [False, True])
 @pytest.mark.parametrize("fate", ["forgotten", "replaced", "forgotten and replaced"])
-async def test_a_disk_that_turns_up_keeps_what_a_restored_copy_never_had(fate: str, restored: bool) -> None:
+async def test_reaccepted_disk_keeps_data_that_restored_replica_never_had(fate: str, restored: bool) -> None:
     stores = await used(2)
     backup = deepcopy(stores[1])
     for _ in range(5):
-        await written(stores, b"only on the first")
+        await write_and_exit(stores, b"only on the first")
     found, stores[1] = stores[0], backup if restored else stores[1]
     if "forgotten" in fate:
         async with mirror_of_stores(stores, off=[0]) as bench:
             await afr_of(bench).take_out("b0")
     if "replaced" in fate:
         await replace_first(stores)
-    await written(stores, b"today", off=[] if "replaced" in fate else [0])
+    await write_and_exit(stores, b"today", off=[] if "replaced" in fate else [0])
 
     async with mirror_of_stores([found, stores[1]]) as bench:
         assert afr_of(bench).replicas.up == {1}
@@ -294,10 +290,10 @@ async def test_a_disk_that_turns_up_keeps_what_a_restored_copy_never_had(fate: s
         assert (b"only on the first" in {each.content for each in found.image().values()}) == restored
 
 
-async def test_a_forgotten_disk_keeps_its_files_if_the_backup_is_from_before_its_time() -> None:
+async def test_forgotten_disk_keeps_files_if_peers_backup_predates_it() -> None:
     stores = await used(2)
     backup = deepcopy(stores[1])
-    await written(stores, b"only on the first")
+    await write_and_exit(stores, b"only on the first")
     await replace_first(stores)
     stores[1] = backup
     async with mirror_of_stores(stores, off=[0]) as bench:
@@ -308,11 +304,11 @@ async def test_a_forgotten_disk_keeps_its_files_if_the_backup_is_from_before_its
     assert b"only on the first" in {each.content for each in stores[0].image().values()}
 
 
-async def test_a_disk_that_went_on_alone_keeps_its_files_if_the_forgotten_one_has_filled_its_successor() -> None:
+async def test_disk_keeps_solo_writes_after_forgotten_peer_resyncs_its_successor() -> None:
     stores = await used(2)
     async with mirror_of_stores(stores, off=[1]) as bench:
         await afr_of(bench).take_out("b1")
-    await written(stores[:1], b"only on the first")
+    await write_and_exit(stores[:1], b"only on the first")
     found = stores[0]
     await replace_first(stores)
     async with mirror_of_stores([found, stores[1]]) as bench:
@@ -321,7 +317,7 @@ async def test_a_disk_that_went_on_alone_keeps_its_files_if_the_forgotten_one_ha
     assert b"only on the first" in {each.content for each in found.image().values()}
 
 
-async def test_a_forgotten_disk_keeps_no_copy_out_that_has_come_after_its_time() -> None:
+async def test_forgotten_disk_does_not_quarantine_later_replicas() -> None:
     stores = await used(3)
     async with mirror_of_stores(stores, off=[1]) as bench:
         await afr_of(bench).take_out("b1")
@@ -333,10 +329,10 @@ async def test_a_forgotten_disk_keeps_no_copy_out_that_has_come_after_its_time()
         await filled(bench, "b1")
 
 
-async def test_a_program_that_has_seen_the_newer_copy_marks_the_restored_one_without_it() -> None:
+async def test_client_marks_restored_replica_even_with_newer_peer_offline() -> None:
     stores = await used(2)
     backup = deepcopy(stores[1])
-    await written(stores, b"today")
+    await write_and_exit(stores, b"today")
     async with mirror_of_stores(stores) as bench:
         bench.switches[0].turn(False)
         with bench.without(1):
@@ -345,10 +341,10 @@ async def test_a_program_that_has_seen_the_newer_copy_marks_the_restored_one_wit
         assert rejected(afr_of(bench))["b1"] is Reject.INCOMPLETE
 
 
-async def test_a_restored_copy_is_accepted_once_a_dead_one_is_forgotten() -> None:
+async def test_restored_replica_can_be_accepted_after_forgetting_dead_peer() -> None:
     stores = await used(3)
     backup = deepcopy(stores[1])
-    await written(stores, b"today")
+    await write_and_exit(stores, b"today")
     stores[1] = backup
     async with mirror_of_stores(stores, off=[0], quorum_type="none") as bench:
         await afr_of(bench).take_out("b0")
@@ -357,49 +353,49 @@ async def test_a_restored_copy_is_accepted_once_a_dead_one_is_forgotten() -> Non
         assert afr_of(bench).replicas.up == {1, 2}
 
 
-async def test_a_disk_that_is_restored_in_place_does_not_catch_up_at_the_end_of_the_program() -> None:
+async def test_client_shutdown_does_not_hide_in_place_restore() -> None:
     stores = await used(2)
     old = dict(stores[1].inodes[ROOT_GFID].xattrs)
-    await written(stores, b"today")
+    await write_and_exit(stores, b"today")
     async with mirror_of_stores(stores) as bench:
         stores[1].inodes[ROOT_GFID].xattrs.update(old)
         await bench.write("x", b"x")
     async with mirror_of_stores(stores) as bench:
-        assert rejected(afr_of(bench)) == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
 
 
 @pytest.mark.both_loops
 @in_virtual_time
-async def test_a_program_that_keeps_a_mirror_finds_a_disk_that_is_restored_in_place() -> None:
+async def test_keeper_detects_disk_restored_in_place() -> None:
     stores = await used(2)
     old = dict(stores[1].inodes[ROOT_GFID].xattrs)
-    await written(stores, b"today")
+    await write_and_exit(stores, b"today")
     async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
         start_heal_triggers(bench.graph)
         stores[1].inodes[ROOT_GFID].xattrs.update(old)
         await anyio.sleep(10)
-        assert rejected(afr_of(bench)) == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
 
 
-@pytest.mark.parametrize("way_out", ["the disk is back", "it is given up"])
-@pytest.mark.parametrize("there", ["an empty disk", "a disk of another mirror"])
-async def test_what_a_disk_has_noted_counts_while_another_one_is_in_its_place(there: str, way_out: str) -> None:
+@pytest.mark.parametrize("recovery", ["the disk is back", "it is given up"])
+@pytest.mark.parametrize("substitute", ["an empty disk", "a disk of another mirror"])
+async def test_rollback_evidence_persists_while_witness_disk_is_swapped_out(substitute: str, recovery: str) -> None:
     stores = await used(2)
     backup = deepcopy(stores[1])
-    await written(stores, b"today")
+    await write_and_exit(stores, b"today")
     async with mirror_of_stores(stores) as bench:
         afr = afr_of(bench)
         bench.switches[1].turn(False)
         with bench.without(0):
-            bench.bricks[0].store = (disks(2) if there == "an empty disk" else await used(2))[0]
+            bench.bricks[0].store = (disks(2) if substitute == "an empty disk" else await used(2))[0]
         bench.bricks[1].store = backup
         bench.switches[1].turn(True)
         assert 1 not in afr.replicas.up
-        if way_out == "the disk is back":
+        if recovery == "the disk is back":
             with bench.without(0):
                 bench.bricks[0].store = stores[0]
             assert await bench.read("d/f") == b"today"
-        elif there == "an empty disk":
+        elif substitute == "an empty disk":
             with pytest.raises(OSError, match="b1 would lack changes that only the former disk of b0"):
                 await admin_of(bench.graph).accept("b0", anyway=False)
             await admin_of(bench.graph).accept("b0", anyway=True)
@@ -407,7 +403,7 @@ async def test_what_a_disk_has_noted_counts_while_another_one_is_in_its_place(th
             assert afr.replicas.up == {0, 1}
 
 
-async def test_a_running_program_does_not_go_on_with_the_disks_of_another_mirror() -> None:
+async def test_running_client_rejects_disks_of_another_mirror() -> None:
     own, others = await used(2), await used(2)
     async with mirror_of_stores(own) as bench:
         for stores, state in ((others, State.DOWN), (own, State.UP)):
@@ -418,7 +414,7 @@ async def test_a_running_program_does_not_go_on_with_the_disks_of_another_mirror
             assert Reject.OTHER_MIRROR in rejected(afr_of(bench)).values() or state is State.UP
 
 
-def test_a_backup_from_a_quiet_time_is_found_soon_after_the_next_change() -> None:
+def test_snapshot_from_idle_period_is_detected_after_next_write() -> None:
     run(restored_after_a_quiet_time, 0)
 
 
@@ -433,11 +429,11 @@ async def restored_after_a_quiet_time() -> None:
         await anyio.sleep(5)
         with bench.without(1):
             bench.bricks[1].store = snapshot
-        assert rejected(afr_of(bench)) == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
 
 
 @pytest.mark.both_loops
-async def test_a_copy_behind_a_server_that_is_restored_while_a_program_runs_is_found() -> None:
+async def test_running_client_detects_restored_remote_replica() -> None:
     near, far = disks(2)
     network = SimNetwork(seed=1, delay=(0.0, 0.0))
 
@@ -450,50 +446,50 @@ async def test_a_copy_behind_a_server_that_is_restored_while_a_program_runs_is_f
         return Afr("mirror", [Memory("near", store=near), client], self_heal_daemon=False)
 
     async with served(far):
-        await changed(top(), Seams(network=network.at("client")))
+        await write_file(top(), Seams(network=network.at("client")))
         backup = deepcopy(far)
-        await changed(top(), Seams(network=network.at("client")))
+        await write_file(top(), Seams(network=network.at("client")))
     async with Graph(afr := top(), Seams(network=network.at("client"))) as graph, served(backup):
         with anyio.fail_after(5):
             while not rejected(afr):
                 await graph.next_change()
-        assert rejected(afr) == {"far": WHY}
+        assert rejected(afr) == {"far": ROLLED_BACK}
 
 
-async def test_a_backup_from_before_a_heal_is_found() -> None:
-    """Only the healer changes something, and no mark is left afterwards."""
+async def test_restore_of_backup_predating_heal_is_detected() -> None:
+    """Only the healer changes anything, and it leaves a clean changelog."""
     stores = await used(2)
-    await written(stores, b"today", off=[1])
+    await write_and_exit(stores, b"today", off=[1])
     backup = deepcopy(stores[1])
     async with mirror_of_stores(stores) as bench:
         assert (await afr_of(bench).heal()).clean
         assert not any(bench.marks())
     async with mirror_of_stores([stores[0], backup]) as bench:
-        assert rejected(afr_of(bench)) == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
 
 
-async def test_a_backup_without_milestones_is_found() -> None:
+async def test_restore_of_backup_without_generation_numbers_is_detected() -> None:
     stores = await used(2)
     for store in stores:
-        forget(store)
+        remove_generations(store)
     backup = deepcopy(stores[1])
     async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).replicas.up == {0, 1}
         await bench.write("d/f", b"today")
     async with mirror_of_stores([stores[0], backup]) as bench:
-        assert rejected(afr_of(bench)) == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
 
 
-def forget(store: MemoryStore) -> None:
-    for place in range(2):
-        del store.inodes[ROOT_GFID].xattrs[key(place)]
+def remove_generations(store: MemoryStore) -> None:
+    for slot in range(2):
+        del store.inodes[ROOT_GFID].xattrs[key(slot)]
 
 
-# --- passing milestones ----------------------------------------------------------------------------------------------
+# --- advancing generations -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_long_running_program_passes_milestones_after_its_changes(backend: str) -> None:
+def test_long_running_client_advances_generation_periodically_after_changes(backend: str) -> None:
     run(hours_of_changes, 0, backend)
 
 
@@ -501,72 +497,72 @@ async def hours_of_changes() -> None:
     stores = disks(2)
     async with mirror_of_stores(stores) as bench:
         await bench.mkdir("d")
-        assert numbers(stores[0]) == [0, 0], "no caller waits for it"
+        assert generations_on(stores[0]) == [0, 0], "no caller waits for it"
         await anyio.sleep(FIRST_SECONDS + 5)
-        assert [numbers(store) for store in stores] == [[1, 1], [1, 1]]
+        assert [generations_on(store) for store in stores] == [[1, 1], [1, 1]]
         for _ in range(8):
             await bench.write("d/f", b"x")
             await anyio.sleep(PAUSE_SECONDS / 5)
-        assert numbers(stores[0]) == [2, 2]
+        assert generations_on(stores[0]) == [2, 2]
         await anyio.sleep(3 * PAUSE_SECONDS)
-        assert numbers(stores[0]) == [3, 3]
+        assert generations_on(stores[0]) == [3, 3]
         await anyio.sleep(3 * PAUSE_SECONDS)
-        assert numbers(stores[0]) == [3, 3], "nothing was changed since"
+        assert generations_on(stores[0]) == [3, 3], "nothing was changed since"
         await bench.write("d/f", b"x")
-    assert numbers(stores[0]) == [4, 4]
+    assert generations_on(stores[0]) == [4, 4]
 
 
 @pytest.mark.both_loops
 @in_virtual_time
-async def test_a_disk_that_is_restored_below_a_running_program_is_found_at_the_next_milestone() -> None:
+async def test_in_place_restore_is_detected_at_next_generation_advance() -> None:
     stores = await used(2)
     old = dict(stores[1].inodes[ROOT_GFID].xattrs)
     for _ in range(3):
-        await written(stores, b"today")
+        await write_and_exit(stores, b"today")
     async with mirror_of_stores(stores) as bench:
         stores[1].inodes[ROOT_GFID].xattrs.update(old)
         await bench.write("d/f", b"x")
         await anyio.sleep(FIRST_SECONDS + 5)
-        assert rejected(afr_of(bench)) == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": ROLLED_BACK}
 
 
-async def test_a_program_that_only_reads_passes_no_milestone() -> None:
+async def test_read_only_client_does_not_advance_generation() -> None:
     stores = await used(2)
-    before = [numbers(store) for store in stores]
+    before = [generations_on(store) for store in stores]
     async with mirror_of_stores(stores) as bench:
         assert await bench.read("d/f") == b"precious"
-    assert [numbers(store) for store in stores] == before == [[1, 1], [1, 1]]
+    assert [generations_on(store) for store in stores] == before == [[1, 1], [1, 1]]
 
 
-async def test_a_copy_that_was_down_is_not_kept_out() -> None:
+async def test_replica_that_was_merely_offline_is_not_quarantined() -> None:
     stores = await used(2)
     for _ in range(3):
-        await written(stores, b"today", off=[1])
-    assert [numbers(store) for store in stores] == [[1, 1], [1, 1]]
+        await write_and_exit(stores, b"today", off=[1])
+    assert [generations_on(store) for store in stores] == [[1, 1], [1, 1]]
     async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).replicas.up == {0, 1}
         assert (await afr_of(bench).heal()).clean
         assert bench.images_equal()
 
 
-# --- a copy that is up to date is never kept out ---------------------------------------------------------------------
+# --- a current replica is never quarantined --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("power", [False, True])
 @pytest.mark.parametrize("done", range(12))
-async def test_no_copy_is_kept_out_after_a_program_was_killed_at_a_milestone(done: int, power: bool) -> None:
-    """The program is killed after any number of steps. One machine may lose its power at the same moment."""
+async def test_client_killed_during_generation_advance_quarantines_no_replica(done: int, power: bool) -> None:
+    """The client is killed after any number of steps. One brick may lose power at the same moment."""
     stores = await used(3)
     steps = itertools.count()
 
-    def dies(name: str, args: tuple[Any, ...]) -> OSError | None:
+    def fail_from_step(name: str, args: tuple[Any, ...]) -> OSError | None:
         ours = name in ("opendir", "fsyncdir") or (name == "xattrop" and args[2] != XattropKind.ADD_ARRAY)
         return fail(errno.ENOTCONN) if ours and next(steps) >= done else None
 
     async with mirror_of_stores(stores) as bench:
         await bench.write("d/f", b"precious")
         for switch in bench.switches:
-            switch.refuse = dies
+            switch.refuse = fail_from_step
     assert next(steps) > done, "it was killed"
     if power:
         bench.bricks[1].crash("synced")
@@ -575,20 +571,19 @@ async def test_no_copy_is_kept_out_after_a_program_was_killed_at_a_milestone(don
         assert rejected(afr_of(bench)) == {}
 
 
-async def test_other_copies_note_a_milestone_only_when_it_is_on_its_own_disk() -> None:
+async def test_peers_record_generation_only_after_owner_has_synced_it() -> None:
     stores = await used(2)
     async with mirror_of_stores(stores) as bench:
         await bench.write("d/f", b"x")
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "fsyncdir" else None
-    assert [numbers(store) for store in stores] == [[2, 1], [2, 2]]
+    assert [generations_on(store) for store in stores] == [[2, 1], [2, 2]]
 
 
-async def test_a_copy_is_asked_again_if_another_copy_has_noted_a_newer_milestone() -> None:
-    """Another client has passed a milestone. The first child tells that of the second one, before the second one
-    does."""
+async def test_replica_is_reprobed_if_peer_reports_newer_generation() -> None:
+    """Another client has advanced the generations. The first replica reports the second one's new number first."""
     stores = await used(2)
     async with mirror_of_stores(stores) as bench:
-        await written(stores, b"precious")
+        await write_and_exit(stores, b"precious")
         gate = Gate(bench.switches[1], "lookup")
         bench.switches[0].rise(ChildChanged(bench.switches[0]))
         assert gate.busy
@@ -599,9 +594,8 @@ async def test_a_copy_is_asked_again_if_another_copy_has_noted_a_newer_milestone
 
 
 @pytest.mark.parametrize("late", [0, 1])
-async def test_a_late_answer_keeps_no_copy_out(late: int) -> None:
-    """While a client comes up, another client passes a milestone. One child has answered before that, the other one
-    answers after it."""
+async def test_stale_probe_reply_quarantines_no_replica(late: int) -> None:
+    """Another client advances the generations between the two probe replies of a starting client."""
     stores = await used(2)
     bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
@@ -610,29 +604,29 @@ async def test_a_late_answer_keeps_no_copy_out(late: int) -> None:
     top = Afr("mirror", switches, self_heal_daemon=False, quorum_type="fixed", quorum_count=2)
     async with Graph(top):
         assert early.busy
-        await written(stores, b"precious")
+        await write_and_exit(stores, b"precious")
         other.turn(True)
         assert top.state is State.UNKNOWN, "it has not heard from all"
         early.open()
         assert top.replicas.up == {0, 1}
 
 
-async def test_of_two_clients_that_pass_milestones_at_once_the_higher_number_stays() -> None:
-    """The first client is held back before it can note the new numbers."""
+async def test_concurrent_generation_advances_keep_higher_number() -> None:
+    """The first client is delayed before it can record the new numbers."""
     stores = await used(2)
     async with mirror_of_stores(stores) as slow:
         await slow.write("d/f", b"precious")
         afr = afr_of(slow)
         gate = Gate(slow.switches[0], "fsyncdir")
         async with gate.holding(afr.monitor.generations._advance_once):
-            await written(stores, b"precious")
-            assert numbers(stores[1]) == [3, 3]
+            await write_and_exit(stores, b"precious")
+            assert generations_on(stores[1]) == [3, 3]
             gate.open()
-        assert numbers(stores[0])[1] == numbers(stores[1])[1] == 3
-        assert numbers(stores[1])[0] == numbers(stores[0])[0] == 3
+        assert generations_on(stores[0])[1] == generations_on(stores[1])[1] == 3
+        assert generations_on(stores[1])[0] == generations_on(stores[0])[0] == 3
 
 
-async def test_a_child_that_refuses_milestones_takes_part() -> None:
+async def test_replica_refusing_generation_xattrs_is_admitted() -> None:
     stores = await used(2)
     async with mirror_of_stores(stores) as bench:
         bench.switches[1].refuse = lambda name, args: (
@@ -643,30 +637,30 @@ async def test_a_child_that_refuses_milestones_takes_part() -> None:
         assert afr_of(bench).replicas.up == {0, 1}
 
 
-async def test_milestones_noted_by_a_copy_of_another_volume_do_not_count() -> None:
+async def test_generations_recorded_by_foreign_brick_are_ignored() -> None:
     stores, others = await used(3), await used(3)
     for _ in range(3):
-        await written(others, b"theirs")
+        await write_and_exit(others, b"theirs")
     async with mirror_of_stores([others[0], *stores[1:]]) as bench:
         assert afr_of(bench).replicas.up == {1, 2}
         assert rejected(afr_of(bench))["b0"] is Reject.FOREIGN
 
 
-async def test_healing_attributes_and_applications_leave_milestones_alone() -> None:
+async def test_metadata_heal_and_applications_cannot_change_generations() -> None:
     stores = await used(2)
-    await written(stores, b"today", off=[1])
+    await write_and_exit(stores, b"today", off=[1])
     async with mirror_of_stores(stores, off=[1]) as bench:
         await bench.top.setattr(bench.call, ROOT_LOC, NewAttributes(mode=0o700))
         with pytest.raises(PermissionError):
             await bench.top.setxattr(bench.call, ROOT_LOC, {key(0): b"x"})
         assert key(0) not in (await bench.top.getxattr(bench.call, ROOT_LOC, None)).values
-        before = numbers(stores[1])
+        before = generations_on(stores[1])
         bench.switches[1].turn(True)
         assert (await afr_of(bench).heal()).clean
-        assert numbers(stores[1]) == before
+        assert generations_on(stores[1]) == before
 
 
-# --- in trees --------------------------------------------------------------------------------------------------------
+# --- nested clusters -------------------------------------------------------------------------------------------------
 
 
 def tree(stores: Sequence[MemoryStore]) -> Afr:
@@ -675,28 +669,28 @@ def tree(stores: Sequence[MemoryStore]) -> Afr:
     return Afr("top", pairs, self_heal_daemon=False)
 
 
-async def changed(top: Translator, seams: Seams | None = None) -> None:
+async def write_file(top: Translator, seams: Seams | None = None) -> None:
     async with Graph(top, seams or Seams()) as graph:
         await graph.heard_from_all(5)
         await Bench(graph, top, [], []).write("f", b"x")
 
 
-async def test_in_a_tree_the_lowest_afr_with_a_newer_copy_finds_the_restored_one() -> None:
+async def test_innermost_mirror_with_newer_replica_detects_rollback() -> None:
     stores = disks(4)
-    await changed(tree(stores))
+    await write_file(tree(stores))
     backups = deepcopy(stores)
-    await changed(tree(stores))
-    for restored, left_out, reasons in (((0,), {"left0"}, {}), ((0, 1), set(), {"left": WHY})):
+    await write_file(tree(stores))
+    for restored, left_out, reasons in (((0,), {"left0"}, {}), ((0, 1), set(), {"left": ROLLED_BACK})):
         top = tree([backups[n] if n in restored else store for n, store in enumerate(deepcopy(stores))])
         async with Graph(top) as graph:
             await graph.heard_from_all(5)
             left = top.children[0]
             assert isinstance(left, Afr)
-            assert rejected(left) == ({"m0": WHY} if left_out else {})
+            assert rejected(left) == ({"m0": ROLLED_BACK} if left_out else {})
             assert rejected(top) == reasons
 
 
-async def test_a_unify_that_was_restored_is_kept_out_of_the_mirror_above() -> None:
+async def test_restored_unify_is_quarantined_by_parent_mirror() -> None:
     def top(stores: Sequence[MemoryStore]) -> Afr:
         bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
         pools = [
@@ -705,19 +699,19 @@ async def test_a_unify_that_was_restored_is_kept_out_of_the_mirror_above() -> No
         return Afr("mirror", pools, self_heal_daemon=False)
 
     stores = disks(4)
-    await changed(top(stores))
+    await write_file(top(stores))
     backups = deepcopy(stores[2:])
-    await changed(top(stores))
+    await write_file(top(stores))
     afr = top([*stores[:2], *backups])
     async with Graph(afr) as graph:
         await graph.heard_from_all(5)
-        assert rejected(afr) == {"r": WHY}
+        assert rejected(afr) == {"r": ROLLED_BACK}
 
 
-async def test_a_witness_that_goes_down_while_its_peer_is_probed_again_stays_down() -> None:
+async def test_witness_disconnecting_during_peer_reprobe_stays_offline() -> None:
     stores = await used(2)
     backup = deepcopy(stores[0])
-    await written(stores, b"today")
+    await write_and_exit(stores, b"today")
     async with mirror_of_stores([backup, stores[1]], off=[1]) as bench:
         restored, witness = bench.switches
         probes = itertools.count()  # the first one only confirms the returning replica
@@ -726,4 +720,4 @@ async def test_a_witness_that_goes_down_while_its_peer_is_probed_again_stays_dow
 
         assert not witness.on
         assert not afr_of(bench).replicas.members[1].connected
-        assert rejected(afr_of(bench)) == {"b0": WHY}
+        assert rejected(afr_of(bench)) == {"b0": ROLLED_BACK}

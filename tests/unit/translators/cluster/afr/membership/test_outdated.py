@@ -1,4 +1,4 @@
-"""Two copies that are up in turns. A program never reads the older one once it has seen a newer state."""
+"""Two replicas are online in turn. A client that has seen the newer state never reads the outdated replica."""
 
 import errno
 
@@ -17,7 +17,7 @@ async def change_without(bench: Bench, child: int) -> None:
         await bench.write("doc", b"new")
 
 
-async def test_the_older_copy_alone_is_not_read_and_the_error_names_the_other_one() -> None:
+async def test_lone_outdated_replica_refuses_reads_and_names_newer_peer() -> None:
     async with mirror(self_heal_daemon=True) as bench:
         await bench.write("doc", b"old")
         bench.switches[1].turn(False)
@@ -34,7 +34,7 @@ async def test_the_older_copy_alone_is_not_read_and_the_error_names_the_other_on
         assert await bench.read("doc") == b"new"
 
 
-async def test_the_older_copy_serves_again_when_a_person_has_given_up_the_newer_one() -> None:
+async def test_outdated_replica_serves_after_newer_peer_is_forgotten() -> None:
     async with mirror(self_heal_daemon=True) as bench:
         await bench.write("doc", b"old")
         bench.switches[1].turn(False)
@@ -46,7 +46,7 @@ async def test_the_older_copy_serves_again_when_a_person_has_given_up_the_newer_
         assert await bench.read("doc") == b"old"
 
 
-async def test_after_a_heal_either_copy_may_serve_alone() -> None:
+async def test_healed_replica_may_serve_alone() -> None:
     async with mirror(self_heal_daemon=True) as bench:
         await bench.write("doc", b"old")
         await change_without(bench, 1)
@@ -59,8 +59,8 @@ async def test_after_a_heal_either_copy_may_serve_alone() -> None:
 
 @pytest.mark.both_loops
 @in_virtual_time
-async def test_a_copy_that_another_program_has_healed_may_serve_alone() -> None:
-    """This program has not come to heal it, as the other one was at work."""
+async def test_replica_healed_by_another_client_may_serve_alone() -> None:
+    """This client never heals it, because the other client does so first."""
     async with clients(self_heal_daemon=True) as (one, other):
         await anyio.sleep(5)
         afr_of(one).self_heal_daemon = afr_of(other).self_heal_daemon = False  # from now on
@@ -79,8 +79,8 @@ async def test_a_copy_that_another_program_has_healed_may_serve_alone() -> None:
 
 
 @pytest.mark.parametrize("fop", ["finodelk", "fxattrop", "writev"])
-async def test_a_copy_that_refused_a_change_while_it_was_up_is_not_read_alone(fop: str) -> None:
-    """Whatever it refused: the lock, the mark before the change, or the bytes."""
+async def test_online_replica_that_failed_a_write_does_not_serve_alone(fop: str) -> None:
+    """It makes no difference whether the lock, the pre-op or the write failed."""
     async with mirror(self_heal_daemon=True) as bench:
         fd = await bench.create("doc")
         await bench.top.writev(bench.call, fd, b"old", 0)
@@ -100,8 +100,8 @@ async def test_a_copy_that_refused_a_change_while_it_was_up_is_not_read_alone(fo
         assert await bench.read("doc") == b"new"
 
 
-async def test_a_copy_that_ran_full_in_one_file_serves_the_others_alone() -> None:
-    """It misses the later writes, too, and knows of itself that it has only a part."""
+async def test_replica_with_one_partial_file_serves_other_files_alone() -> None:
+    """After ENOSPC the replica also misses the later writes, and records that its own copy is partial."""
     async with mirror(self_heal_daemon=True) as bench:
         await bench.write("doc", b"whole")
         fd = await bench.create("video")

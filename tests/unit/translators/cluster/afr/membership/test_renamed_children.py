@@ -1,4 +1,4 @@
-"""A person gives a child another name in the spec. It is the same disk, and has missed what it had missed before."""
+"""A child that is renamed in the spec is still the same replica, and keeps its blame."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from volgraph.translators import Afr, Memory
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
-async def test_an_old_copy_is_not_read_under_its_new_name() -> None:
+async def test_stale_replica_is_not_read_after_rename_in_spec() -> None:
     stores = await used(3)
     async with mirror_of_stores(stores, off=[2]) as bench:
         await bench.write("d/f", b"newer!!!")

@@ -64,7 +64,7 @@ ONLINE, DOWN = State.ONLINE, State.DOWN
 
 
 @pytest.mark.parametrize("state", State)
-def test_an_event_follows_the_table_or_raises(state: State) -> None:
+def test_member_event_follows_transition_table_or_raises(state: State) -> None:
     for event in Event:
         member = Member(0, "b0", state)
         if event in TRANSITIONS[state]:
@@ -83,7 +83,7 @@ def reachable(start: State, without: Event | None = None) -> set[State]:
     return found
 
 
-def test_every_state_is_reachable_and_none_is_a_dead_end() -> None:
+def test_every_member_state_is_reachable_and_none_is_terminal() -> None:
     assert reachable(State.UNKNOWN) == set(State)
     assert all({ONLINE, DOWN} <= reachable(state) for state in State)
 
@@ -93,17 +93,17 @@ def test_no_replica_serves_without_passing_each_check(check: Event) -> None:
     assert reachable(DOWN, without=check).isdisjoint({ONLINE, State.FENCED})
 
 
-def test_any_sequence_of_decisions_stays_within_the_table() -> None:
-    chance, members = random.Random(0), Members("abc")
+def test_random_admission_sequences_keep_member_sets_consistent() -> None:
+    rng, members = random.Random(0), Members("abc")
     for _ in range(2000):
-        member = members[chance.randrange(3)]
-        if chance.random() < 0.3:
+        member = members[rng.randrange(3)]
+        if rng.random() < 0.3:
             member.fire(Event.LINK_DOWN if member.connected else Event.LINK_UP)
-        member.needs = {frozenset([chance.randrange(3)]): 1} if chance.random() < 0.3 else {}
-        verdicts = {each.index: chance.choice("aaru") for each in members if each.connected}
+        member.needs = {frozenset([rng.randrange(3)]): 1} if rng.random() < 0.3 else {}
+        verdicts = {each.index: rng.choice("aaru") for each in members if each.connected}
         admitted = frozenset(child for child, verdict in verdicts.items() if verdict == "a")
         rejections = {child: Rejection(Reject.FOREIGN) for child, verdict in verdicts.items() if verdict == "r"}
-        fenced = {child for child in range(3) if chance.random() < 0.2}
+        fenced = {child for child in range(3) if rng.random() < 0.2}
         members.apply(Admission(admitted, rejections))
         members.select_serving(fenced)
         members.refresh()
@@ -112,7 +112,7 @@ def test_any_sequence_of_decisions_stays_within_the_table() -> None:
         assert members.quarantined == members.where(lambda each: each.rejection) == rejections.keys()
 
 
-def test_an_outdated_replica_serves_only_beside_one_that_has_its_missed_changes() -> None:
+def test_outdated_replica_serves_only_with_its_source_connected() -> None:
     members = probed(disk(A, A, B), disk(B, A, B))
     members[1].needs[frozenset([0])] = 1
     assert settle(members) == [ONLINE, ONLINE]
@@ -121,7 +121,7 @@ def test_an_outdated_replica_serves_only_beside_one_that_has_its_missed_changes(
     assert settle(members) == [DOWN, State.STANDBY]
 
 
-def test_a_returning_replica_waits_for_confirmation_and_a_failing_one_for_a_probe() -> None:
+def test_unconfirmed_replica_keeps_probing_and_unreadable_stays_rejected() -> None:
     members = probed(disk(A, A, B, C), disk(B, A, B, C), None)
     members[1].unconfirmed_by = {0}
     members[2].fire(Event.LINK_UP)
@@ -171,12 +171,12 @@ CASES: dict[str, tuple[list[Superblock | None], list[State | Reject]]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_admission(case: str) -> None:
+def test_admission_gives_expected_verdict_for_each_superblock_combination(case: str) -> None:
     roots, expected = CASES[case]
     assert settle(probed(*roots)) == expected
 
 
-def test_a_serving_replica_is_dropped_if_it_was_rolled_back_or_replaced() -> None:
+def test_serving_replica_is_rejected_once_rolled_back_or_replaced() -> None:
     members = probed(disk(A, A, B, C), disk(B, A, B, C), disk(C, A, B, C))
     assert settle(members) == [ONLINE] * 3
     members[0].superblock = disk(A, A, B, Z, predecessors=(C,))
@@ -184,7 +184,7 @@ def test_a_serving_replica_is_dropped_if_it_was_rolled_back_or_replaced() -> Non
     assert settle(members) == [ONLINE, Reject.ROLLED_BACK, Reject.SUPERSEDED]
 
 
-def test_a_client_remembers_the_disks_that_it_has_used() -> None:
+def test_client_rejects_disks_contradicting_those_it_has_used() -> None:
     used = UsedDisks()
     settle(probed(disk(A, A, C, predecessors=(B,)), None), used)
     assert settle(probed(None, disk(B, A, B)), used) == [DOWN, Reject.SUPERSEDED]
@@ -192,7 +192,7 @@ def test_a_client_remembers_the_disks_that_it_has_used() -> None:
 
 
 @pytest.mark.parametrize("value", [b"short", b"x" * 16, b"x" * 40, NO_ID])
-def test_a_child_with_a_malformed_identity_is_not_admitted(value: bytes) -> None:
+def test_child_with_malformed_identity_is_not_admitted(value: bytes) -> None:
     assert admit(probed(disk(X, X, Y), Superblock(Identity.decode(value))), UsedDisks(), False).admitted == {0}
 
 
@@ -225,5 +225,5 @@ def test_no_combination_of_identities_admits_children_of_different_mirrors() -> 
         (disk(Y, X, Y, generations={1: 41}), False),
     ],
 )
-def test_a_recorded_generation_proves_a_rollback(own: Superblock, expected: bool) -> None:
+def test_generation_recorded_by_peer_proves_rollback(own: Superblock, expected: bool) -> None:
     assert proves_rollback(0, sighting(disk(A, A, B, generations={1: 57})), 1, sighting(own)) is expected

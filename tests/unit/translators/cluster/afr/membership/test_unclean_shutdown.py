@@ -1,4 +1,4 @@
-"""Bricks that lost their power are not relied upon beside one that did not, until all has been copied to them."""
+"""A brick that lost power is suspect: trusted replicas take precedence over it until a full heal."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def mirror_with_suspects(
 
 
 async def with_a_loss(count: int, loser: int) -> list[MemoryStore]:
-    """The disks of a mirror; one has lost what was written last, and says nothing of it."""
+    """Return a mirror's disks, one of which has lost the latest writes without a trace in the changelog."""
     stores = [MemoryStore() for _ in range(count)]
     async with mirror_with_suspects(stores, ()) as (bench, _):
         await bench.mkdir("d")
@@ -63,7 +63,7 @@ async def with_a_loss(count: int, loser: int) -> list[MemoryStore]:
 
 @pytest.mark.parametrize("known", [True, False])
 @pytest.mark.parametrize("loser", [0, 1])
-async def test_a_suspect_is_not_read_beside_a_child_above_suspicion(loser: int, known: bool) -> None:
+async def test_suspect_replica_is_not_read_while_trusted_one_is_online(loser: int, known: bool) -> None:
     stores = await with_a_loss(2, loser)
     async with mirror_with_suspects(stores, [loser], known_children=known) as (bench, _):
         for _ in range(2):
@@ -76,7 +76,7 @@ async def test_a_suspect_is_not_read_beside_a_child_above_suspicion(loser: int, 
         assert caught.value.errno == errno.EIO
 
 
-async def test_a_suspect_that_is_alone_serves() -> None:
+async def test_lone_suspect_replica_serves_reads() -> None:
     stores = await with_a_loss(2, 1)
     async with mirror_with_suspects(stores, [1]) as (bench, _):
         with bench.without(0):
@@ -84,7 +84,7 @@ async def test_a_suspect_that_is_alone_serves() -> None:
         assert await bench.read("f") == b"what was written"
 
 
-async def test_writes_go_to_a_suspect_too_but_none_succeeds_on_suspects_alone() -> None:
+async def test_write_reaches_suspect_but_must_succeed_on_trusted_replica() -> None:
     stores = await with_a_loss(2, 1)
     async with mirror_with_suspects(stores, [1]) as (bench, _):
         await bench.write("g", b"new")
@@ -96,11 +96,11 @@ async def test_writes_go_to_a_suspect_too_but_none_succeeds_on_suspects_alone() 
 
 
 @pytest.mark.parametrize("loser", [0, 1, 2])
-async def test_a_full_heal_copies_everything_to_a_suspect_and_ends_the_suspicion(loser: int) -> None:
+async def test_full_heal_repairs_suspect_replica_and_clears_flag(loser: int) -> None:
     stores = await with_a_loss(3, loser)
     async with mirror_with_suspects(stores, [loser]) as (bench, powers):
         assert (await afr_of(bench).heal()).clean
-        assert powers[loser].suspect, "that was no full heal"
+        assert powers[loser].suspect, "only a full heal clears the flag"
         report = await afr_of(bench).heal(full=True)
         assert report.clean, report
         assert not powers[loser].suspect
@@ -112,7 +112,7 @@ async def test_a_full_heal_copies_everything_to_a_suspect_and_ends_the_suspicion
         assert afr_of(bench).replicas.epoch == epoch
 
 
-async def test_the_healer_does_it_by_itself() -> None:
+async def test_background_healer_repairs_suspect_replica() -> None:
     stores = await with_a_loss(2, 0)
     async with mirror_with_suspects(stores, [0], self_heal_daemon=True) as (bench, powers):
         await afr_of(bench).crawler.rest()
@@ -120,7 +120,7 @@ async def test_the_healer_does_it_by_itself() -> None:
         assert bench.images_equal()
 
 
-async def test_a_heal_that_leaves_something_does_not_end_the_suspicion() -> None:
+async def test_incomplete_heal_keeps_suspect_flag() -> None:
     stores = await with_a_loss(2, 1)
     async with mirror_with_suspects(stores, [1]) as (bench, powers):
         bench.switches[1].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
@@ -133,8 +133,8 @@ async def test_a_heal_that_leaves_something_does_not_end_the_suspicion() -> None
         assert bench.images_equal()
 
 
-async def test_a_suspect_that_knows_of_a_write_that_its_sibling_missed_heals_it() -> None:
-    """Its word may be worth less than before: that of a copy which is known to be worse counts for nothing at all."""
+async def test_suspect_replica_is_source_for_write_its_peer_missed() -> None:
+    """A suspect replica may be stale, but a blamed one certainly is."""
     stores = await with_a_loss(2, 1)
     async with mirror_with_suspects(stores, ()) as (bench, _):
         bench.switches[0].turn(False)
@@ -148,8 +148,8 @@ async def test_a_suspect_that_knows_of_a_write_that_its_sibling_missed_heals_it(
 
 
 @pytest.mark.parametrize("quorum", ["none", "auto"])
-async def test_a_suspect_that_knows_better_than_its_sibling_is_read_and_written_before_any_heal(quorum: str) -> None:
-    """Its sibling is above suspicion, and known to lack something: of this object it is the only good copy."""
+async def test_suspect_blaming_its_peer_serves_io_before_heal(quorum: str) -> None:
+    """The peer is trusted but blamed, so the suspect is the only good replica of this object."""
     stores = await with_a_loss(2, 0)
     async with mirror_with_suspects(stores, [0]) as (bench, _):
         bench.switches[1].turn(False)
@@ -172,8 +172,8 @@ async def test_a_suspect_that_knows_better_than_its_sibling_is_read_and_written_
         assert not powers[0].suspect
 
 
-async def test_what_a_suspect_took_alone_while_its_heal_was_broken_off_stands_against_nothing() -> None:
-    """The heal has put nothing on record that says that everything is owed to it: that it says itself."""
+async def test_solo_write_on_suspect_after_failed_heal_causes_no_conflict() -> None:
+    """The heal records no blame against the suspect, whose own flag already requests the repair."""
     stores = await with_a_loss(2, 0)
     async with mirror_with_suspects(stores, [0]) as (bench, powers):
         bench.switches[0].refuse = lambda name, args: fail(errno.EIO) if name == "xattrop" else None
@@ -191,8 +191,8 @@ async def test_what_a_suspect_took_alone_while_its_heal_was_broken_off_stands_ag
         assert await bench.read("f") == await bench.read("g") == b"taken alone"
 
 
-async def test_a_suspect_decides_nothing_between_two_that_blame_each_other() -> None:
-    """It blames nobody; so it may have been the one that knew better than both."""
+async def test_suspect_replica_does_not_resolve_split_brain_between_peers() -> None:
+    """It blames neither peer, so it may have had a newer version than both."""
     async with mirror_with_suspects([MemoryStore() for _ in range(3)], ()) as (bench, _):
         await bench.write("f", b"text")
         gfid = (await bench.find("f")).gfid
@@ -216,8 +216,8 @@ async def test_a_suspect_decides_nothing_between_two_that_blame_each_other() -> 
         assert [brick.image() for brick in bench.bricks] == before
 
 
-async def test_a_suspect_is_none_of_the_quorum_that_strict_reads_ask() -> None:
-    """What it has lost may be as long as what is there."""
+async def test_strict_read_quorum_excludes_suspect_replica() -> None:
+    """The lost data may have the same size as the data that remains."""
     stores = await with_a_loss(3, 0)
     async with mirror_with_suspects(stores, [0], strict_reads=True, read_subvolume="b0") as (bench, _):
         gfid = (await bench.find("f")).gfid
@@ -225,7 +225,7 @@ async def test_a_suspect_is_none_of_the_quorum_that_strict_reads_ask() -> None:
         assert await bench.read("f") == b"what was written"
 
 
-async def test_where_all_are_suspect_the_marks_alone_decide() -> None:
+async def test_changelog_picks_source_when_all_replicas_are_suspect() -> None:
     stores = [MemoryStore(), MemoryStore()]
     async with mirror_with_suspects(stores, ()) as (bench, _):
         await bench.write("f", b"old")
@@ -239,7 +239,7 @@ async def test_where_all_are_suspect_the_marks_alone_decide() -> None:
         assert bench.images_equal()
 
 
-async def test_what_another_client_has_healed_is_not_copied_once_more() -> None:
+async def test_suspect_healed_by_another_client_is_not_healed_again() -> None:
     stores = [MemoryStore(), MemoryStore()]
     async with mirror_with_suspects(stores, ()) as (bench, _):
         await bench.write("f", b"text")
@@ -249,7 +249,7 @@ async def test_what_another_client_has_healed_is_not_copied_once_more() -> None:
         assert afr_of(bench).suspects.children == set()
 
 
-# --- in trees --------------------------------------------------------------------------------------------------------
+# --- nested mirrors --------------------------------------------------------------------------------------------------
 
 
 @asynccontextmanager
@@ -268,22 +268,23 @@ async def tree(
 
 
 @pytest.mark.parametrize(
-    ("suspect", "quorum", "told"), [([0], "none", {0}), ([1], "none", {0}), ([0], "auto", {0}), ([1], "auto", set())]
+    ("suspect", "quorum", "expected"),
+    [([0], "none", {0}), ([1], "none", {0}), ([0], "auto", {0}), ([1], "auto", set())],
 )
-async def test_a_pair_is_suspect_where_a_suspect_was_enough_to_go_on(
-    suspect: Collection[int], quorum: str, told: Collection[int]
+async def test_inner_mirror_is_suspect_if_suspect_alone_meets_quorum(
+    suspect: Collection[int], quorum: str, expected: Collection[int]
 ) -> None:
-    """What was acknowledged on that one alone is lost, and nobody in the pair knows of it."""
+    """A write that only the suspect acknowledged is lost, and the inner mirror cannot detect that."""
     async with tree(suspect, quorum_type=quorum) as (_, _, powers, (left, _, top)):
-        assert top.suspects.children == told
+        assert top.suspects.children == expected
         assert (await left.heal(full=True)).clean
-        assert any(power.suspect for power in powers) is bool(told)
+        assert any(power.suspect for power in powers) is bool(expected)
         assert (await top.heal(full=True)).clean
         assert not any(power.suspect for power in powers)
         assert top.suspects.children == left.suspects.children == set()
 
 
-async def test_three_copies_are_suspect_where_those_above_suspicion_and_there_are_too_few() -> None:
+async def test_inner_mirror_is_suspect_while_too_few_trusted_replicas_online() -> None:
     made = [brick(f"b{number}", MemoryStore(), number == 0) for number in range(4)]
     switches = [switch for switch, _, _ in made]
     three = Afr("three", switches[:3], self_heal_daemon=False)
@@ -299,17 +300,17 @@ async def test_three_copies_are_suspect_where_those_above_suspicion_and_there_ar
         assert top.suspects.children == set()
 
 
-async def test_a_suspect_pair_is_healed_and_trusted_by_the_afr_above() -> None:
+async def test_only_outer_mirror_clears_suspect_inner_mirror() -> None:
     async with tree([0, 1]) as (_, _, powers, (left, right, top)):
         assert top.suspects.children == {0}
         assert (await left.heal(full=True)).clean
-        assert powers[0].suspect, "the afr above knows a better copy"
+        assert powers[0].suspect, "the outer afr has a better replica"
         assert (await top.heal(full=True)).clean
         assert not any(power.suspect for power in powers)
         assert left.suspects.children == top.suspects.children == right.suspects.children == set()
 
 
-async def test_an_application_cannot_end_a_suspicion() -> None:
+async def test_application_cannot_clear_suspect_flag() -> None:
     stores = await with_a_loss(2, 1)
     async with mirror_with_suspects(stores, [1]) as (bench, powers):
         for call, value, code in (

@@ -1,4 +1,4 @@
-"""The first listing after the start tells attributes at once of all objects whose copies are alike."""
+"""Even the first readdirp returns attributes for every object whose replicas agree."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def reopened(*bricks: Memory) -> list[Switch]:
 
 
 @pytest.mark.parametrize("size", [1 << 20, 2000])
-async def test_one_question_to_each_copy_takes_the_place_of_the_lookups(anyio_backend: str, size: int) -> None:
+async def test_readdirp_returns_attributes_without_per_entry_lookups(anyio_backend: str, size: int) -> None:
     a, b = Memory("a"), Memory("b")
     async with volgraph.open(Afr("mirror", [a, b])) as volume:
         for number in range(50):
@@ -45,7 +45,7 @@ async def test_one_question_to_each_copy_takes_the_place_of_the_lookups(anyio_ba
             assert "readdir" not in one.seen + two.seen
 
 
-async def test_what_is_not_alike_has_to_be_looked_up(anyio_backend: str) -> None:
+async def test_readdirp_omits_attributes_where_replicas_differ(anyio_backend: str) -> None:
     a, b = Memory("a"), Memory("b")
     async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as volume:
         for name in ("good", "missed", "edited"):
@@ -62,7 +62,7 @@ async def test_what_is_not_alike_has_to_be_looked_up(anyio_backend: str) -> None
         assert {each.name for each in found if each.iatt is not None} == {b"good"}
 
 
-async def test_an_edit_on_one_disk_is_noticed_though_the_file_was_known(anyio_backend: str) -> None:
+async def test_readdirp_detects_out_of_band_edit_of_cached_file(anyio_backend: str) -> None:
     a, b = Memory("a"), Memory("b")
     async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as volume:
         for name in ("good", "edited"):
@@ -74,45 +74,45 @@ async def test_an_edit_on_one_disk_is_noticed_though_the_file_was_known(anyio_ba
         assert [each.name for each in await listed(top) if each.iatt is None] == [b"edited"]
 
 
-async def test_a_copy_that_is_known_to_be_behind_says_nothing(anyio_backend: str) -> None:
-    """One copy lists the directory. If that is the good one, its attributes count."""
+async def test_readdirp_never_returns_attributes_from_stale_replica(anyio_backend: str) -> None:
+    """One replica lists the directory. Its attributes are used only if it is the good one."""
     sizes = []
-    for behind in (0, 1):
+    for stale in (0, 1):
         switches = [Switch(name, [Memory(f"{name}-brick")]) for name in "ab"]
         async with volgraph.open(Afr("mirror", switches, self_heal_daemon=False)) as volume:
             await volume.write_bytes("/f", b"text")
-            switches[behind].turn(False)
+            switches[stale].turn(False)
             await volume.write_bytes("/f", b"longer text")
-            switches[behind].turn(True)
+            switches[stale].turn(True)
             await volume.stat("/f")
             (entry,) = await listed(volume.graph.top)
             sizes.append(entry.iatt and entry.iatt.size)
     assert set(sizes) == {None, 11}
 
 
-async def test_one_copy_lists_a_volume_of_a_cluster_while_none_is_blamed(anyio_backend: str) -> None:
-    """A cluster marks what a copy misses. So no other copy is compared with the one that is asked."""
-    for behind in (0, 1):
+async def test_readdirp_on_glusterfs_volume_queries_one_replica_unless_blamed(anyio_backend: str) -> None:
+    """A GlusterFS cluster records every missed change, so the replicas need not be compared."""
+    for stale in (0, 1):
         a, b = Memory("a"), Memory("b")
         async with volgraph.open(Afr("mirror", [a, b])) as volume:
             for number in range(50):
                 await volume.write_bytes(f"/{number}", b"x" * number)
         switches = reopened(a, b)
-        of_a_cluster = Afr("mirror", switches, known_children=False, self_heal_daemon=False)
-        async with volgraph.open(of_a_cluster) as volume:
+        gluster_mirror = Afr("mirror", switches, known_children=False, self_heal_daemon=False)
+        async with volgraph.open(gluster_mirror) as volume:
             found = await listed(volume.graph.top, 2000)
             assert {int(each.name): each.iatt and each.iatt.size for each in found} == {n: n for n in range(50)}
             assert sorted("readdirp" in switch.seen for switch in switches) == [False, True]
 
-            switches[behind].turn(False)
+            switches[stale].turn(False)
             await volume.write_bytes("/7", b"longer text")
-            switches[behind].turn(True)
+            switches[stale].turn(True)
             (seventh,) = [each for each in await listed(volume.graph.top, 2000) if each.name == b"7"]
             assert seventh.iatt is None or seventh.iatt.size == 11
 
 
-async def test_an_arbiter_lists_no_directory(anyio_backend: str) -> None:
-    """It would tell no sizes, so that each file had to be looked up."""
+async def test_readdirp_is_never_sent_to_arbiter(anyio_backend: str) -> None:
+    """An arbiter has no sizes, so every file would need a lookup."""
     switches = [Switch(name, [Memory(f"{name}-brick")]) for name in "abc"]
     async with volgraph.open(Afr("mirror", switches, arbiter_count=1, known_children=False)) as volume:
         for number in range(10):

@@ -1,4 +1,4 @@
-"""Reading through afr: what is known of copies is true, or asked anew."""
+"""Read selection: the cached state of the replicas is either current or refreshed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from volgraph.translators.storage.posix import Posix
 pytestmark = pytest.mark.anyio
 
 
-async def test_an_inspection_that_a_missed_change_has_overtaken_is_not_believed() -> None:
+async def test_lookup_overtaken_by_missed_write_causes_no_stale_read() -> None:
     async with mirror() as bench:
         fd = await bench.create("f")
         await bench.top.writev(bench.call, fd, b"old", 0)
@@ -34,7 +34,7 @@ async def test_an_inspection_that_a_missed_change_has_overtaken_is_not_believed(
         assert bytes((await bench.top.readv(bench.call, fd, 3, 0)).data) == b"new"
 
 
-async def test_a_copy_in_the_midst_of_another_clients_change_is_asked_again() -> None:
+async def test_state_seen_during_another_clients_write_is_not_cached() -> None:
     async with clients() as (one, other):
         fd = await one.create("f")
         await one.top.writev(one.call, fd, b"old", 0)
@@ -42,13 +42,13 @@ async def test_a_copy_in_the_midst_of_another_clients_change_is_asked_again() ->
         one.switches[0].refuse = lambda name, args: fail(errno.EIO) if name == "writev" else None
         gate = Gate(one.switches[1], "writev")
         async with gate.holding(one.top.writev, one.call, fd, b"new", 0):
-            await other.find("f")  # the copies are dirty, and nobody is blamed yet
+            await other.find("f")  # the replicas are dirty, and none is blamed yet
             gate.open()
 
         assert bytes((await other.top.readv(other.call, reading, 3, 0)).data) == b"new"
 
 
-async def test_a_name_that_another_client_took_away_is_gone_though_one_copy_missed_it() -> None:
+async def test_other_clients_unlink_is_visible_although_one_replica_missed_it() -> None:
     async with clients() as (one, other):
         await one.write("f", b"x")
         await other.find("f")
@@ -61,38 +61,38 @@ async def test_a_name_that_another_client_took_away_is_gone_though_one_copy_miss
 
 
 @pytest.mark.parametrize("first", [0, 1])
-async def test_a_rename_that_ended_in_the_dark_is_seen_under_one_name(first: int) -> None:
-    """It was done on one copy, and nobody was told anything."""
+async def test_rename_with_unknown_outcome_shows_exactly_one_name(first: int) -> None:
+    """One replica applied the rename, and no post-op recorded it."""
     async with mirror() as bench:
         await bench.write("old", b"x")
         bench.switches[first].refuse = lambda name, args: fail(errno.ENOTCONN) if name == "rename" else None
         changed = 1 - first
         seen: list[str] = []
 
-        def lose_the_end(name: str, args: tuple[Any, ...]) -> OSError | None:
+        def lose_post_op(name: str, args: tuple[Any, ...]) -> OSError | None:
             seen.append(name)
             return fail(errno.ENOTCONN) if name == "xattrop" and "rename" in seen else None
 
-        bench.switches[changed].refuse = lose_the_end
+        bench.switches[changed].refuse = lose_post_op
         with pytest.raises(OSError):
             await bench.rename("old", "new")
         for switch in bench.switches:
             switch.refuse = lambda name, args: None
-        there = []
+        visible = []
         for name in ("old", "new"):
             try:
                 await bench.find(name)
             except FileNotFoundError:
                 continue
-            there.append(name)
+            visible.append(name)
 
-        assert there == (["new"] if changed == 0 else ["old"])
+        assert visible == (["new"] if changed == 0 else ["old"])
         assert (await bench.top.heal()).clean  # type: ignore[attr-defined]
-        assert await bench.names() == there
+        assert await bench.names() == visible
         assert bench.images_equal()
 
 
-async def test_a_file_unlinked_while_open_is_read_where_nothing_was_missed() -> None:
+async def test_unlinked_open_file_is_read_from_good_replica() -> None:
     async with mirror() as bench:
         fd = await bench.create("f")
         await bench.top.writev(bench.call, fd, b"one", 0)
@@ -106,7 +106,7 @@ async def test_a_file_unlinked_while_open_is_read_where_nothing_was_missed() -> 
         assert bench.marks() == [{}, {}]
 
 
-async def test_what_is_known_of_a_file_unlinked_while_open_is_kept_until_it_is_closed() -> None:
+async def test_inode_state_of_unlinked_file_is_pinned_until_release() -> None:
     async with mirror(3, read_subvolume="b0") as bench:
         inodes = afr_of(bench).replicas.inodes
         inodes._limit = 4
@@ -126,7 +126,7 @@ async def test_what_is_known_of_a_file_unlinked_while_open_is_kept_until_it_is_c
         assert not inodes._pins
 
 
-async def test_a_file_unlinked_while_open_is_not_read_from_the_stale_copy_where_the_good_one_is_away() -> None:
+async def test_unlinked_open_file_never_falls_back_to_stale_replica() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
         fd = await bench.open("f")
@@ -143,7 +143,7 @@ async def test_a_file_unlinked_while_open_is_not_read_from_the_stale_copy_where_
         assert bytes((await bench.top.readv(bench.call, fd, 3, 0)).data) == b"new"
 
 
-async def test_a_file_that_create_has_found_is_read_on_after_it_was_unlinked() -> None:
+async def test_existing_file_opened_by_create_is_readable_after_unlink() -> None:
     async with clients() as (one, other):
         await one.write("f", b"text")
         fd = Fd(flags=os.O_RDWR)
@@ -154,11 +154,11 @@ async def test_a_file_that_create_has_found_is_read_on_after_it_was_unlinked() -
         assert bytes((await other.top.readv(other.call, fd, 4, 0)).data) == b"text"
 
 
-# --- files that were there before ------------------------------------------------------------------------------------
+# --- pre-existing files ----------------------------------------------------------------------------------------------
 
 
-def slowly(switch: Switch) -> None:
-    """Every answer takes some turns of the loop."""
+def delay_replies(switch: Switch) -> None:
+    """Delay every reply by a few iterations of the event loop."""
 
     async def slow(fop: Any, *args: Any, **kwargs: Any) -> Any:
         for _ in range(3):
@@ -182,31 +182,31 @@ async def two_clients_of_directories(directories: Sequence[Path]) -> AsyncIterat
 
 
 @pytest.mark.both_loops
-async def test_two_clients_that_find_a_file_at_once_give_it_one_gfid(tmp_path: Path) -> None:
+async def test_concurrent_lookups_assign_one_gfid_to_preexisting_file(tmp_path: Path) -> None:
     directories = [tmp_path / "a", tmp_path / "b"]
     for directory in directories:
         directory.mkdir()
         (directory / "f").write_bytes(b"planted")
     async with two_clients_of_directories(directories) as benches:
-        given: list[Gfid] = []
+        gfids: list[Gfid] = []
         for number, bench in enumerate(benches):
-            slowly(bench.switches[number])  # each client reaches another brick first
+            delay_replies(bench.switches[number])  # each client reaches another brick first
 
         async def find(bench: Bench) -> None:
-            given.append((await bench.top.lookup(bench.requesting(), Loc(parent=ROOT_GFID, name=b"f"))).iatt.gfid)
+            gfids.append((await bench.top.lookup(bench.requesting(), Loc(parent=ROOT_GFID, name=b"f"))).iatt.gfid)
 
         async with anyio.create_task_group() as group:
             for bench in benches:
                 group.start_soon(find, bench)
 
-        assert given[0] == given[1]
-        fd = Fd(given[0], os.O_RDONLY)
-        await benches[0].top.open(benches[0].call, Loc(given[0]), os.O_RDONLY, fd)
+        assert gfids[0] == gfids[1]
+        fd = Fd(gfids[0], os.O_RDONLY)
+        await benches[0].top.open(benches[0].call, Loc(gfids[0]), os.O_RDONLY, fd)
         assert bytes((await benches[0].top.readv(benches[0].call, fd, 99, 0)).data) == b"planted"
         benches[0].top.release(fd)
 
 
-async def test_a_stale_copy_is_not_read_while_the_disk_of_the_one_that_knows_is_sick() -> None:
+async def test_stale_replica_is_not_read_while_good_one_returns_eio() -> None:
     async with clients(quorum_type="auto") as (one, other):
         await one.write("f", b"old")
         one.switches[1].turn(False)

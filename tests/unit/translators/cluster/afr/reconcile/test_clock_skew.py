@@ -1,4 +1,4 @@
-"""Disks whose clocks are wrong. What the volume has removed or written does not count as the work of a person."""
+"""Clock skew between bricks does not make the volume's own changes look like out-of-band edits."""
 
 from __future__ import annotations
 
@@ -23,34 +23,34 @@ HOUR_NS = 3600 * 10**9
 
 
 @attrs.define(eq=False)
-class Wrong(Memory):
+class FastClockBrick(Memory):
     """A brick whose disk has a clock that is an hour fast."""
 
     def _now(self) -> int:
         return super()._now() + HOUR_NS
 
 
-def a_disk(name: str, disk: type[Memory]) -> Translator:
+def brick_child(name: str, disk: type[Memory]) -> Translator:
     return disk(name)
 
 
-def a_unify(name: str, disk: type[Memory]) -> Translator:
-    """Its namespace has the right time."""
+def unify_child(name: str, disk: type[Memory]) -> Translator:
+    """Return a unify whose namespace has the correct time."""
     return Unify(name, [disk(f"{name}-disk")], namespace=Memory(f"{name}-names"))
 
 
-def a_mirror(name: str, disk: type[Memory]) -> Translator:
-    """The first copy answers."""
+def mirror_child(name: str, disk: type[Memory]) -> Translator:
+    """Return a mirror whose first replica, which serves the reads, is `disk`."""
     return Afr(name, [disk(f"{name}-1"), Memory(f"{name}-2")], self_heal_daemon=False, known_children=False)
 
 
-Making = Callable[[str, type[Memory]], Translator]
+ChildFactory = Callable[[str, type[Memory]], Translator]
 
 
 @asynccontextmanager
-async def mirrored(made: Making, served: bool, wrong: int) -> AsyncIterator[Bench]:
-    """A mirror of two children of one kind. The disk that has the files of one of them has a wrong clock."""
-    children = [made(f"m{number}", Wrong if number == wrong else Memory) for number in range(2)]
+async def mirrored(make_child: ChildFactory, served: bool, skewed: int) -> AsyncIterator[Bench]:
+    """Yield a mirror of two children of one kind. The data disk of child `skewed` has a fast clock."""
+    children = [make_child(f"m{number}", FastClockBrick if number == skewed else Memory) for number in range(2)]
     network = SimNetwork(seed=1, delay=(0.0, 0.0))
     async with AsyncExitStack() as servers:
         for number, child in enumerate(children if served else ()):
@@ -66,13 +66,13 @@ async def mirrored(made: Making, served: bool, wrong: int) -> AsyncIterator[Benc
             yield Bench(graph, top, switches, [])
 
 
-@pytest.mark.parametrize("wrong", [0, 1])
+@pytest.mark.parametrize("skewed", [0, 1])
 @pytest.mark.parametrize("served", [False, True])
-@pytest.mark.parametrize("made", [a_disk, a_unify, a_mirror])
-async def test_what_was_removed_and_written_while_a_copy_was_away_is_no_work_of_a_person(
-    made: Making, served: bool, wrong: int
+@pytest.mark.parametrize("make_child", [brick_child, unify_child, mirror_child])
+async def test_missed_changes_heal_without_conflict_despite_clock_skew(
+    make_child: ChildFactory, served: bool, skewed: int
 ) -> None:
-    async with mirrored(made, served, wrong) as bench:
+    async with mirrored(make_child, served, skewed) as bench:
         await bench.write("removed", b"old")
         await bench.write("written", b"old")
         with bench.without(1):

@@ -33,7 +33,7 @@ class Corrupting(Translator):
 @pytest.mark.parametrize("damaged_header", [False, True])
 @pytest.mark.parametrize("code", [errno.EBADMSG, errno.EUCLEAN])
 @pytest.mark.parametrize("served", [False, True])
-def test_a_corrupt_replica_is_repaired(served, code, damaged_header, found_by):
+def test_corrupt_replica_is_rewritten_from_good_one(served, code, damaged_header, found_by):
     async def main():
         async with empty_tree() as tree:
             leg = Corrupting("leg", [brick := Memory("b")])

@@ -60,7 +60,7 @@ class World:
     state: Mapping[str, Any] = {}
     """Fields of the `Directory`."""
     name: bytes = NAME
-    asked: list[Any] = attrs.field(factory=list)
+    queries: list[Any] = attrs.field(factory=list)
 
     def entry(self) -> DirEntry:
         state = {"sources": frozenset((A,)), "quorum": Quorum(2, 1), "journaled": BOTH, **self.state}
@@ -71,7 +71,7 @@ class World:
         return next((iatt for iatt in stored if iatt and iatt.gfid == wanted), None)
 
     def answer(self, query: judge.Query[Any]) -> Any:
-        self.asked.append(query)
+        self.queries.append(query)
         journals = {PARENT: {self.name: dict(self.missed)}, **self.journals}
         written = {iatt.gfid for iatt in self.written}
         match query:
@@ -251,12 +251,12 @@ CASES = {
 
 
 @pytest.mark.parametrize(("world", "expected"), CASES.values(), ids=CASES)
-def test_plan(world: World, expected: str) -> None:
+def test_entry_heal_plan_picks_expected_winner_and_loser_actions(world: World, expected: str) -> None:
     assert summary(world.run(judge.plan_entry(world.entry()))) == expected
 
 
 @pytest.mark.parametrize("world", [world for world, _ in CASES.values()], ids=CASES)
-def test_a_reader_selects_the_winner_unless_several_objects_have_a_claim(world: World) -> None:
+def test_readers_entry_selection_agrees_with_heal_plan(world: World) -> None:
     selected = {iatt.gfid for iatt in world.run(judge.select_versions(world.entry())).versions.values()}
     plan = world.run(judge.plan_entry(world.entry()))
 
@@ -266,7 +266,7 @@ def test_a_reader_selects_the_winner_unless_several_objects_have_a_claim(world: 
         assert len(selected) == (0 if isinstance(plan, Absent) else 2)
 
 
-def test_the_cases_cover_every_rule() -> None:
+def test_case_table_covers_every_entry_rule() -> None:
     assert {rule.name for rule in judge.Rule} <= {word for _, expected in CASES.values() for word in expected.split()}
 
 
@@ -275,8 +275,8 @@ def test_the_cases_cover_every_rule() -> None:
     [World({A: X}, {B: NOTHING}), World({B: X}, {B: was(X)}), World({A: E, B: D}, {B: was(D)}, inside={b"x": X})],
     ids=["created", "removed", "directory replaced"],
 )
-def test_a_reader_needs_no_listing_and_no_whole_journal_in_the_common_cases(world: World) -> None:
+def test_common_lookups_read_no_listing_or_whole_journal(world: World) -> None:
     world.state = {"journaled": frozenset((B,))}
     world.run(judge.select_versions(world.entry()))
 
-    assert not [query for query in world.asked if isinstance(query, (judge.Listing, judge.ReadJournal))]
+    assert not [query for query in world.queries if isinstance(query, (judge.Listing, judge.ReadJournal))]

@@ -1,4 +1,4 @@
-"""The option favorite-child-policy decides conflicts, but none that a copy which is away would settle."""
+"""`favorite-child-policy` resolves conflicts, except those that an offline replica could settle."""
 
 import pytest
 
@@ -18,7 +18,7 @@ async def write(bench, data):
     await afr_of(bench).rest()
 
 
-async def test_it_decides_a_conflict_and_keeps_the_other_version():
+async def test_favorite_child_policy_resolves_conflict_and_saves_loser():
     async with mirror(quorum_type="none", favorite_child_policy="largest") as bench:
         await write(bench, b"first")
         with bench.without(0):
@@ -33,7 +33,7 @@ async def test_it_decides_a_conflict_and_keeps_the_other_version():
 
 
 @pytest.mark.parametrize("policy", ["largest", "source=b1", ""])
-async def test_it_waits_for_the_copy_that_has_seen_all_changes(policy):
+async def test_favorite_child_policy_waits_for_offline_good_replica(policy):
     async with mirror(3, favorite_child_policy=policy) as bench:
         await write(bench, b"first")
         with bench.without(0):

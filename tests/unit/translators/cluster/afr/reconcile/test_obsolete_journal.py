@@ -26,7 +26,7 @@ async def offline(replica: Switch) -> AsyncIterator[None]:
 
 @pytest.mark.parametrize("draft", ["draft", "d/draft"])
 @pytest.mark.parametrize("then", ["read", "heal", "replace"])
-async def test_file_that_was_moved_again_after_a_heal_keeps_its_name(draft: str, then: str) -> None:
+async def test_file_renamed_again_after_heal_keeps_its_new_name(draft: str, then: str) -> None:
     bricks = [Memory(f"m{number}") for number in range(3)]
     a, b, c = switches = [Switch(name, (brick,)) for name, brick in zip("abc", bricks, strict=True)]
     async with Graph(three(switches)) as graph:

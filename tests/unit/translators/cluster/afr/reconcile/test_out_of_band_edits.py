@@ -1,4 +1,4 @@
-"""Edits past the mirror, on disks in memory: what is followed, and what is none."""
+"""Out-of-band edits on memory bricks: which ones are propagated, and which are conflicts or corruption."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Disks:
         self.vol, self.bricks = vol, bricks
 
     async def edit(self, copy: int, data: bytes, mtime_ns: int | None = None) -> None:
-        """On the disk itself, where the mirror does not see it."""
+        """Overwrite the file directly on one brick."""
         brick, gfid = self.bricks[copy], await self.gfid()
         await brick.truncate(Call(client=OUT_OF_BAND), Loc(gfid), 0)
         await brick.writev(Call(client=OUT_OF_BAND), Fd(gfid), data, 0)
@@ -39,15 +39,15 @@ class Disks:
     async def gfid(self) -> Any:
         return next(inode.gfid for path, inode in self.bricks[0].store.walk() if path == "/x")
 
-    async def compare(self) -> HealReport:
+    async def scrub(self) -> HealReport:
         return await self.vol.heal(verify=True)
 
     def files(self) -> list[bytes]:
         return [brick.image()["/x"].content for brick in self.bricks]
 
 
-def play(
-    story: Callable[[Disks], Awaitable[None]],
+def run_scenario(
+    scenario: Callable[[Disks], Awaitable[None]],
     copies: int = 2,
     top: Callable[[Sequence[Translator]], Translator] | None = None,
 ) -> None:
@@ -58,132 +58,133 @@ def play(
             await vol.write_bytes("/x", b"old")
             await anyio.sleep(60)
             disks = Disks(vol, bricks)
-            assert (await disks.compare()).clean
+            assert (await disks.scrub()).clean
             await anyio.sleep(60)
-            await story(disks)
+            await scenario(disks)
 
     run(main, seed=0)
 
 
-def test_an_edit_on_one_copy() -> None:
-    async def story(disks: Disks) -> None:
+def test_scrub_propagates_edit_made_on_one_replica() -> None:
+    async def scenario(disks: Disks) -> None:
         for copy, data in enumerate((b"first", b"other")):
             await disks.edit(copy, data)
-            report = await disks.compare()
+            report = await disks.scrub()
             assert [item.reason for item in report.healed] == [f"edited on {'ab'[copy]}"]
             assert disks.files() == [data, data]
 
-    play(story)
+    run_scenario(scenario)
 
 
-def test_edits_on_both_copies() -> None:
-    async def story(disks: Disks) -> None:
+def test_different_edits_on_both_replicas_are_split_brain() -> None:
+    async def scenario(disks: Disks) -> None:
         await disks.edit(0, b"on a")
         await disks.edit(1, b"on b")
-        assert len((await disks.compare()).split_brain) == 1
+        assert len((await disks.scrub()).split_brain) == 1
         assert disks.files() == [b"on a", b"on b"]
 
-    play(story)
+    run_scenario(scenario)
 
 
-@pytest.mark.parametrize("alike", [True, False])
-def test_edits_on_two_of_three_copies(alike: bool) -> None:
-    async def story(disks: Disks) -> None:
+@pytest.mark.parametrize("identical", [True, False])
+def test_edits_on_two_of_three_replicas_propagate_only_if_identical(identical: bool) -> None:
+    async def scenario(disks: Disks) -> None:
         await disks.edit(1, b"edited")
-        await disks.edit(2, b"edited" if alike else b"other!")
-        report = await disks.compare()
-        assert report.clean == alike
-        assert disks.files() == ([b"edited"] * 3 if alike else [b"old", b"edited", b"other!"])
+        await disks.edit(2, b"edited" if identical else b"other!")
+        report = await disks.scrub()
+        assert report.clean == identical
+        assert disks.files() == ([b"edited"] * 3 if identical else [b"old", b"edited", b"other!"])
 
-    play(story, copies=3)
+    run_scenario(scenario, copies=3)
 
 
 @pytest.mark.parametrize("copies", [2, 3])
-def test_a_flipped_bit(copies: int) -> None:
-    async def story(disks: Disks) -> None:
+def test_scrub_repairs_flipped_bit_and_names_the_disk(copies: int) -> None:
+    async def scenario(disks: Disks) -> None:
         disks.bricks[1].store.flip_bit(random.Random(0))
         assert disks.files()[1] != b"old"
-        report = await disks.compare()
+        report = await disks.scrub()
         assert [item.reason for item in report.healed] == ["the data is corrupt on b; check that disk"]
         assert disks.files() == [b"old"] * copies
 
-    play(story, copies)
+    run_scenario(scenario, copies)
 
 
-def test_a_flipped_bit_where_the_other_copy_was_edited() -> None:
-    async def story(disks: Disks) -> None:
+def test_flipped_bit_with_edited_peer_is_left_unresolved() -> None:
+    async def scenario(disks: Disks) -> None:
         disks.bricks[1].store.flip_bit(random.Random(0))
         await disks.edit(0, b"new")
         before = disks.files()
-        assert not (await disks.compare()).clean
+        assert not (await disks.scrub()).clean
         assert disks.files() == before
 
-    play(story)
+    run_scenario(scenario)
 
 
-def test_a_file_that_grows_just_before_it_is_compared() -> None:
-    """Its new end is not read. That must not look like bytes that no program wrote."""
+def test_append_during_scrub_is_not_mistaken_for_corruption() -> None:
+    """The scrub does not read the appended bytes."""
 
-    async def story(disks: Disks) -> None:
+    async def scenario(disks: Disks) -> None:
         gfid, brick = await disks.gfid(), disks.bricks[1]
-        ask = brick.getxattr
+        getxattr = brick.getxattr
 
-        async def late(call: Call, loc: Loc, name: str | None) -> Any:
+        async def append_then_getxattr(call: Call, loc: Loc, name: str | None) -> Any:
             if name == BASELINE_KEY:
-                brick.__dict__["getxattr"] = ask
+                brick.__dict__["getxattr"] = getxattr
                 await brick.writev(Call(client=OUT_OF_BAND), Fd(gfid), b" and new", 3)
-            return await ask(call, loc, name)
+            return await getxattr(call, loc, name)
 
-        brick.__dict__["getxattr"] = late
-        await disks.compare()
-        assert brick.getxattr == ask
+        brick.__dict__["getxattr"] = append_then_getxattr
+        await disks.scrub()
+        assert brick.getxattr == getxattr
         await anyio.sleep(60)
-        assert (await disks.compare()).clean
+        assert (await disks.scrub()).clean
         assert disks.files() == [b"old and new"] * 2
 
-    play(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("earlier", [0, 1, 10**12])
-def test_an_edit_with_the_old_time_or_an_earlier_one(earlier: int) -> None:
-    """0: an encrypted container, or a tagger, that puts the time back. Else a backup."""
+def test_edit_without_newer_mtime_is_not_propagated(earlier: int) -> None:
+    """An encrypted container or a tagger preserves the mtime (0). An earlier mtime suggests a restored backup."""
 
-    async def story(disks: Disks) -> None:
+    async def scenario(disks: Disks) -> None:
         old = disks.bricks[1].store.inodes[await disks.gfid()].st.st_mtime_ns
         await disks.edit(1, b"odd", old - earlier)
-        assert not (await disks.compare()).clean
+        assert not (await disks.scrub()).clean
         assert disks.files() == [b"old", b"odd"]
 
-    play(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("backup", [True, False])
-def test_a_long_file_that_a_client_opens(backup: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client does not wait until it is read. All the same it is not given an old state, only because that is
-    longer."""
+def test_edited_large_file_is_readable_unless_mtime_went_backwards(
+    backup: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The client does not wait for a comparison, yet must not get an old version merely because it is longer."""
     monkeypatch.setattr(examining, "QUICK_BYTES_MAX", 2)
 
-    async def story(disks: Disks) -> None:
+    async def scenario(disks: Disks) -> None:
         old = disks.bricks[1].store.inodes[await disks.gfid()].st.st_mtime_ns
         await disks.edit(1, b"much longer", old - 10**12 if backup else None)
         if backup:
             with pytest.raises(OSError, match="heal --info"):
                 await disks.vol.read_bytes("/x")
-            assert len((await disks.compare()).split_brain) == 1
+            assert len((await disks.scrub()).split_brain) == 1
             assert disks.files() == [b"old", b"much longer"]
         else:
             assert await disks.vol.read_bytes("/x") == b"much longer"
-            assert (await disks.compare()).clean
+            assert (await disks.scrub()).clean
             assert disks.files() == [b"much longer"] * 2
 
-    play(story)
+    run_scenario(scenario)
 
 
-def test_a_long_file_that_was_edited_alike_on_two_disks_waits_for_a_heal(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only the heal reads it, and finds that the edits are the same."""
+def test_large_file_edited_on_two_replicas_is_unreadable_until_healed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the heal reads the file and finds that the edits are identical."""
     monkeypatch.setattr(examining, "QUICK_BYTES_MAX", 2)
 
-    async def story(disks: Disks) -> None:
+    async def scenario(disks: Disks) -> None:
         for copy in (1, 2):
             await disks.edit(copy, b"edited")
         with pytest.raises(OSError, match="heal --info"):
@@ -191,46 +192,46 @@ def test_a_long_file_that_was_edited_alike_on_two_disks_waits_for_a_heal(monkeyp
         assert (await disks.vol.heal()).clean
         assert disks.files() == [b"edited"] * 3
 
-    play(story, copies=3)
+    run_scenario(scenario, copies=3)
 
 
-def test_a_loss_of_power_brings_back_what_was_remembered_earlier() -> None:
-    """The disk remembers a state that is older than its file. That makes no old copy right."""
+def test_edit_is_split_brain_after_power_loss_reverts_baseline() -> None:
+    """The baseline is older than the file, and must not make an old copy win."""
 
-    async def story(disks: Disks) -> None:
+    async def scenario(disks: Disks) -> None:
         await disks.vol.write_bytes("/x", b"today")
         await anyio.sleep(60)
-        assert (await disks.compare()).clean
+        assert (await disks.scrub()).clean
         for brick in disks.bricks:
             brick.store.last_equal.lose()
         await disks.edit(1, b"edited")
-        assert len((await disks.compare()).split_brain) == 1
+        assert len((await disks.scrub()).split_brain) == 1
         assert disks.files() == [b"today", b"edited"]
 
-    play(story)
+    run_scenario(scenario)
 
 
-def test_a_copy_that_is_a_mirror_itself_remembers_nothing() -> None:
+def test_edit_is_split_brain_if_peer_is_nested_mirror() -> None:
     def top(bricks: Sequence[Translator]) -> Afr:
         below = Afr("below", bricks[:2], self_heal_daemon=False)
         return Afr("mirror", [below, bricks[2]], self_heal_daemon=False)
 
-    async def story(disks: Disks) -> None:
+    async def scenario(disks: Disks) -> None:
         await disks.edit(2, b"edited")
-        assert len((await disks.compare()).split_brain) == 1
+        assert len((await disks.scrub()).split_brain) == 1
         assert disks.files() == [b"old", b"old", b"edited"]
 
-    play(story, copies=3, top=top)
+    run_scenario(scenario, copies=3, top=top)
 
 
-def test_a_copy_that_is_spread_over_disks_remembers() -> None:
+def test_edit_on_unify_replica_is_propagated() -> None:
     def top(bricks: Sequence[Translator]) -> Afr:
         spread = Unify("spread", [bricks[1]], namespace=Memory("names"))
         return Afr("mirror", [bricks[0], spread], self_heal_daemon=False)
 
-    async def story(disks: Disks) -> None:
+    async def scenario(disks: Disks) -> None:
         await disks.edit(1, b"edited")
-        assert (await disks.compare()).clean
+        assert (await disks.scrub()).clean
         assert disks.files() == [b"edited", b"edited"]
 
-    play(story, top=top)
+    run_scenario(scenario, top=top)

@@ -1,4 +1,4 @@
-"""A disk that is restored from a backup brings back names that the volume has removed: each is reported once."""
+"""A disk that is restored from a backup resurrects removed entries. The heal reports each one once."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
 @pytest.mark.parametrize("is_read_first", [False, True])
-async def test_a_name_that_comes_back_is_reported_once(is_read_first: bool) -> None:
-    """Two copies get it. A program that reads the file before the heal comes to it has the name put there at once."""
+async def test_resurrected_entry_is_reported_once(is_read_first: bool) -> None:
+    """Two replicas receive the entry. A read before the heal creates it on them immediately."""
     stores = await used(3)
     async with mirror_of_stores(stores) as bench:
         await bench.write("d/g", b"removed later")

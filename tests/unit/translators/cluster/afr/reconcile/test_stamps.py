@@ -37,20 +37,20 @@ FILE = Iatt(GFID, Stat(stat.S_IFREG | 0o644, 1, st_size=9))
         ({"may_be_newer": True}, False),
     ],
 )
-def test_the_rule(facts, expected):
+def test_stamp_rules_out_edit_only_for_unchanged_journaled_file(facts, expected):
     usual = {"drift": UNCHANGED, "file": FILE, "journaled": PreImage(GFID, 1, 1), "resyncing": False}
     assert stamp_rules_out_edit(**{**usual, "may_be_newer": False, **facts}) is expected
 
 
 @pytest.mark.parametrize("change", [remove, overwrite, replace])
 @pytest.mark.parametrize("depth", [1, 2])
-def test_a_server_that_was_slow_once_brings_nothing_back(depth, change):
+def test_briefly_slow_server_resurrects_nothing(depth, change):
     scenarios.a_server_that_was_slow_once_brings_nothing_back(depth, change)
 
 
 @pytest.mark.parametrize("change", [remove, overwrite, replace])
 @pytest.mark.parametrize("depths", [(0, 0), (0, 0, 0), (1, 1)])
-def test_a_write_that_a_frozen_server_executes_late_is_no_edit(depths, change):
+def test_frozen_servers_late_write_is_not_treated_as_edit(depths, change):
     async def main():
         async with empty_tree() as tree:
             await tree.open(await tree.mirror("n", depths))
@@ -67,35 +67,35 @@ def test_a_write_that_a_frozen_server_executes_late_is_no_edit(depths, change):
 
 
 @pytest.mark.parametrize("leaf", ["n00", "n01"])
-def test_an_inner_mirror_vouches_only_if_all_its_replicas_do(leaf):
+def test_inner_mirror_counts_as_unedited_only_if_all_replicas_do(leaf):
     scenarios.an_inner_mirror_vouches_only_if_all_its_replicas_do(leaf)
 
 
-def test_an_edit_on_an_offline_replica_survives_the_removal():
+def test_edit_on_offline_replica_survives_removal():
     scenarios.an_edit_on_an_offline_replica_survives_the_removal()
 
 
 @pytest.mark.parametrize("verify", [False, True])
 @pytest.mark.parametrize("through", ["its server", "another instance"])
-def test_a_write_to_an_inner_mirror_that_bypasses_the_outer_one_is_an_edit(through, verify):
+def test_write_bypassing_outer_mirror_counts_as_edit(through, verify):
     scenarios.a_write_to_an_inner_mirror_that_bypasses_the_outer_one_is_an_edit(through, verify)
 
 
-def test_a_stamped_write_that_is_newer_than_its_accuser_is_kept():
+def test_stamped_write_newer_than_blaming_replica_is_kept():
     scenarios.a_stamped_write_that_is_newer_than_its_accuser_is_kept()
 
 
 class Header(Translator):
     """Stores each non-empty file behind 16 bytes, as a cipher does."""
 
-    def shown(self, reply):
+    def without_header(self, reply):
         changes = {}
         for field in attrs.fields(type(reply)):
             value = getattr(reply, field.name)
             if isinstance(value, Iatt) and value.is_file:
                 changes[field.name] = value.replaced(size=max(value.size - 16, 0))
             elif field.name == "entries":
-                changes["entries"] = [self.shown(entry) for entry in value]
+                changes["entries"] = [self.without_header(entry) for entry in value]
         return attrs.evolve(reply, **changes)
 
     async def relay(self, fop, call, *args):
@@ -106,11 +106,11 @@ class Header(Translator):
             args[1] += 16
         if call.xdata:
             call = call.with_xdata({key: value for key, value in call.xdata.items() if key != CONTENT_KEY})
-        return self.shown(await super().relay(fop, call, *args))
+        return self.without_header(await super().relay(fop, call, *args))
 
 
 @pytest.mark.parametrize("change", [remove, overwrite, replace])
-def test_a_replica_that_stores_other_sizes_brings_nothing_back(change):
+def test_replica_with_different_stored_sizes_resurrects_nothing(change):
     async def main():
         plain = Switch("plain", [Memory("a")])
         async with volgraph.open(Afr("m", [plain, Header("header", [Memory("b")])]), seams=simulated(1)) as vol:
@@ -124,7 +124,7 @@ def test_a_replica_that_stores_other_sizes_brings_nothing_back(change):
     run(main, seed=1)
 
 
-def test_an_edit_is_followed_beside_a_replica_that_stores_other_sizes():
+def test_edit_propagates_to_replica_with_different_stored_sizes():
     async def main():
         plain = Memory("a")
         async with volgraph.open(Afr("m", [plain, Header("header", [Memory("b")])]), seams=simulated(1)) as vol:

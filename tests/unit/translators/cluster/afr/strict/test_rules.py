@@ -77,7 +77,7 @@ def test_malformed_record_is_refused(stored):
 
 
 @pytest.mark.parametrize("value", [0, 1.5, Record().pack().decode()], ids=["int", "float", "str"])
-def test_value_of_another_type_is_refused(value):
+def test_non_bytes_record_value_is_refused(value):
     assert decode(value) == errno.EBADMSG
 
 
@@ -101,7 +101,7 @@ def test_mutated_record_is_refused_or_encodes_to_the_same_bytes():
     assert 500 < refused < 2500
 
 
-def test_one_current_copy_suffices_to_read_a_file_but_not_a_directory():
+def test_one_current_copy_suffices_to_read_files_not_directories():
     copies = {0: Copy(), 1: Copy(dirty=True)}
 
     assert rules.readable(copies, 3, is_dir=False) == {0}
@@ -113,12 +113,12 @@ def test_copy_with_an_intent_is_not_current():
     assert rules.current({0: Copy(Record(intent=MOVE)), 1: Copy()}) == {1}
 
 
-def test_recovery_prefers_a_brick_that_kept_power_within_the_highest_term():
+def test_recovery_prefers_verified_copy_within_highest_term():
     assert rules.sources({0: Copy(unverified=True), 1: Copy(dirty=True)}) == {1}
     assert rules.sources({0: Copy(Record(1, 1), unverified=True), 1: Copy()}) == {0}
 
 
-def test_two_replaced_disks_of_three_can_be_recovered_but_not_read_without_a_lock():
+def test_two_replaced_disks_allow_recovery_but_not_lockless_reads():
     blank = Copy(PLACEHOLDER, dirty=True, replaced=True)
     copies = {0: Copy(), 1: blank, 2: blank}
 

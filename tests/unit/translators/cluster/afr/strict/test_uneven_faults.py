@@ -22,7 +22,7 @@ def on(fop, fate):
 
 
 @pytest.mark.virtual_time
-async def test_client_reads_its_own_write_in_a_term_that_another_client_began():
+async def test_client_reads_own_write_in_another_clients_term():
     async with shared_mirror(strict_writes=True) as shared:
         client, other = shared.clients
         await client.vol.write_bytes("/f", b"0")

@@ -1,5 +1,7 @@
-"""OpenTransactions that are broken off, by bugs, cancellations, clusters below that lose a part, the end of the graph,
-or others who want the lock, leave nothing behind; and what a copy missed is known."""
+"""Aborted transactions leak no locks, and record what each replica missed.
+
+The causes are bugs, cancellation, an outage in a nested mirror, graph shutdown and lock contention.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +31,8 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-FOR_EVER = 3600
-EAGER: dict[str, Any] = {"eager_entry_lock": "on", "post_op_delay": FOR_EVER}
+FOREVER = 3600
+EAGER: dict[str, Any] = {"eager_entry_lock": "on", "post_op_delay": FOREVER}
 
 
 def eager_mirror(count: int = 2, **options: Any) -> Any:
@@ -39,10 +41,10 @@ def eager_mirror(count: int = 2, **options: Any) -> Any:
 
 @asynccontextmanager
 async def mirror_of_a_mirror() -> AsyncIterator[Bench]:
-    """top over b2 and (pair over b0, b1, of which one is enough)."""
+    """Yield top = afr(b2, pair), where pair = afr(b0, b1) needs only one replica."""
     bricks = [Memory(f"m{number}") for number in range(3)]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    options: dict[str, Any] = {"self_heal_daemon": False, "known_children": False, "post_op_delay": FOR_EVER}
+    options: dict[str, Any] = {"self_heal_daemon": False, "known_children": False, "post_op_delay": FOREVER}
     pair = Afr("pair", switches[:2], quorum_type="none", **options)
     top = Afr("top", [switches[2], pair], quorum_type="none", **options)
     async with Graph(top) as graph:
@@ -51,7 +53,7 @@ async def mirror_of_a_mirror() -> AsyncIterator[Bench]:
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("fop", ["entrylk", "xattrop"])
-async def test_a_child_with_a_bug_while_a_directory_is_opened_for_changes_leaves_no_lock(fop: str) -> None:
+async def test_child_bug_while_opening_entry_transaction_leaks_no_lock(fop: str) -> None:
     async with eager_mirror() as bench:
 
         def bug(name: str, args: tuple[Any, ...]) -> OSError | None:
@@ -71,12 +73,12 @@ async def test_a_child_with_a_bug_while_a_directory_is_opened_for_changes_leaves
 
 
 @pytest.mark.parametrize("eager", ["on", "off"])
-async def test_who_looks_before_a_missed_name_is_on_record_does_not_take_the_copy_for_good(eager: str) -> None:
+async def test_listing_before_blame_is_recorded_does_not_trust_stale_replica(eager: str) -> None:
     async with eager_mirror(optimistic_change_log=True, eager_entry_lock=eager) as bench:
         await bench.mkdir("a")
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
-        place, gate = await bench.loc("b"), Gate(bench.switches[0], "xattrop")
-        async with gate.holding(bench.top.mkdir, bench.requesting(), place, 0o755, 0):
+        loc, gate = await bench.loc("b"), Gate(bench.switches[0], "xattrop")
+        async with gate.holding(bench.top.mkdir, bench.requesting(), loc, 0o755, 0):
             await bench.names()
             gate.open()
 
@@ -87,11 +89,11 @@ async def test_who_looks_before_a_missed_name_is_on_record_does_not_take_the_cop
             assert await bench.names() == ["a", "b"]
 
 
-async def test_a_child_that_failed_the_announcement_and_missed_a_name_is_not_taken_for_good() -> None:
+async def test_replica_that_failed_entry_pre_op_is_not_cached_readable() -> None:
     async with eager_mirror() as bench:
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "xattrop" else None
-        place, gate = await bench.loc("b"), Gate(bench.switches[0], "mkdir")
-        async with gate.holding(bench.top.mkdir, bench.requesting(), place, 0o755, 0):
+        loc, gate = await bench.loc("b"), Gate(bench.switches[0], "mkdir")
+        async with gate.holding(bench.top.mkdir, bench.requesting(), loc, 0o755, 0):
             second = Gate(bench.switches[0], "xattrop")
             gate.open()
             await second.arrival()
@@ -102,7 +104,7 @@ async def test_a_child_that_failed_the_announcement_and_missed_a_name_is_not_tak
 
 
 @pytest.mark.both_loops
-async def test_who_is_cancelled_while_a_directory_is_locked_has_given_it_back_when_it_rests() -> None:
+async def test_directory_lock_of_cancelled_caller_is_released_on_quiesce() -> None:
     async with eager_mirror() as bench:
         gate = Gate(bench.switches[1], "entrylk")
         async with anyio.create_task_group() as group:
@@ -126,7 +128,7 @@ async def test_who_is_cancelled_while_a_directory_is_locked_has_given_it_back_wh
 
 
 @pytest.mark.both_loops
-async def test_a_part_of_a_cluster_that_comes_back_without_the_lock_is_locked_again() -> None:
+async def test_reconnected_inner_replica_is_locked_again() -> None:
     async with mirror_of_a_mirror() as bench:
         await bench.mkdir("a")
         bench.switches[0].turn(False)
@@ -138,7 +140,7 @@ async def test_a_part_of_a_cluster_that_comes_back_without_the_lock_is_locked_ag
         assert "top" in held
 
 
-async def test_a_copy_that_could_not_be_told_who_missed_a_name_keeps_its_mark() -> None:
+async def test_replica_that_failed_to_record_blame_stays_dirty() -> None:
     async with eager_mirror(3, quorum_type="fixed", quorum_count=1) as bench:
         await bench.mkdir("a")
         bench.switches[2].refuse = lambda name, args: fail(errno.EIO) if name == "unlink" else None
@@ -147,12 +149,12 @@ async def test_a_copy_that_could_not_be_told_who_missed_a_name_keeps_its_mark() 
         await bench.unlink("f")
         bench.switches[1].refuse = bench.switches[2].refuse = lambda name, args: None
         await afr_of(bench).rest()
-        told = bench.bricks[1].marks()[ROOT_GFID]
+        counters = bench.bricks[1].marks()[ROOT_GFID]
 
-        assert any(told.get("trusted.afr.dirty", ())) or any(told.get("trusted.afr.b2", ()))
+        assert any(counters.get("trusted.afr.dirty", ())) or any(counters.get("trusted.afr.b2", ()))
 
 
-async def test_a_miss_that_is_on_record_nowhere_that_counts_is_an_error_though_one_before_was_told() -> None:
+async def test_change_fails_without_blame_quorum_despite_earlier_blame() -> None:
     async with eager_mirror(3) as bench:
         await bench.mkdir("before")
         bench.switches[0].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
@@ -168,7 +170,7 @@ async def test_a_miss_that_is_on_record_nowhere_that_counts_is_an_error_though_o
         assert locks_left(bench) == 0
 
 
-async def test_what_is_finished_after_the_end_was_told_leaves_nothing_open() -> None:
+async def test_changes_after_parent_down_keep_no_eager_lock() -> None:
     async with eager_mirror() as bench:
         bench.top.notify(ParentDown(bench.top))
         await bench.mkdir("a")
@@ -181,12 +183,10 @@ async def test_what_is_finished_after_the_end_was_told_leaves_nothing_open() -> 
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("waiting", ["write", "flush", "truncate"])
-async def test_who_waits_for_what_the_end_of_the_graph_breaks_off_is_told_so(
-    waiting: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A child never answers what a caller that was cancelled has asked; others stand in line behind it."""
+async def test_queued_fops_fail_with_enotconn_at_graph_shutdown(waiting: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They are queued behind a cancelled write to which one child never replies."""
     monkeypatch.setattr(tasks, "DRAIN_SECONDS", 0.05)
-    refused: list[int | None] = []
+    errnos: list[int | None] = []
     with anyio.fail_after(5):
         async with anyio.create_task_group() as group, eager_mirror() as bench:
             fd = await bench.create("f")
@@ -204,19 +204,19 @@ async def test_who_waits_for_what_the_end_of_the_graph_breaks_off_is_told_so(
                 try:
                     await fops[waiting]()
                 except OSError as error:
-                    refused.append(error.errno)
+                    errnos.append(error.errno)
 
             group.start_soon(wait)
             group.start_soon(wait)
             await anyio.wait_all_tasks_blocked()
 
-    assert refused == [errno.ENOTCONN] * 2
+    assert errnos == [errno.ENOTCONN] * 2
 
 
 @pytest.mark.both_loops
-@pytest.mark.parametrize("late", [False, True], ids=["at once", "later"])
+@pytest.mark.parametrize("late", [False, True], ids=["immediate reply", "delayed reply"])
 @pytest.mark.parametrize("change", ["write", "append", "mkdir", "setattr"])
-async def test_a_bug_of_our_own_leaves_no_lock_and_keeps_the_mark(
+async def test_internal_bug_releases_locks_and_keeps_dirty_flag(
     change: str, late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with eager_mirror() as bench:
@@ -255,9 +255,7 @@ async def test_a_bug_of_our_own_leaves_no_lock_and_keeps_the_mark(
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("change", ["write", "mkdir"])
-async def test_a_bug_of_our_own_before_a_transaction_is_open_leaves_no_lock(
-    change: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_internal_bug_in_pre_op_leaks_no_lock(change: str, monkeypatch: pytest.MonkeyPatch) -> None:
     pre_op = Transaction._pre_op
 
     def buggy(self: Transaction) -> Any:
@@ -279,18 +277,18 @@ async def test_a_bug_of_our_own_before_a_transaction_is_open_leaves_no_lock(
         assert bench.images_equal()
 
 
-# --- others who want the lock, where the children do not tell --------------------------------------------------------
+# --- contention on bricks that send no contention notices ------------------------------------------------------------
 
 
-def untold(bench: Bench) -> None:
+def disable_contention_notices(bench: Bench) -> None:
     for brick in bench.bricks:
         brick.set_notices(False, 0)
 
 
 @pytest.mark.both_loops
-async def test_a_move_between_directories_does_not_wait_for_those_that_are_kept_open_meanwhile() -> None:
+async def test_cross_directory_rename_does_not_wait_for_own_eager_locks() -> None:
     async with eager_mirror() as bench:
-        untold(bench)
+        disable_contention_notices(bench)
         for name in ("a", "b"):
             await bench.mkdir(name)
         await bench.create("a/f")
@@ -298,17 +296,17 @@ async def test_a_move_between_directories_does_not_wait_for_those_that_are_kept_
         first, second = await bench.loc("a/1"), await bench.loc("a/2")
         gate = Gate(bench.switches[1], "mkdir")
 
-        async def in_line(group: anyio.abc.TaskGroup, fop: Any, *args: Any) -> None:
+        async def enqueue(group: anyio.abc.TaskGroup, fop: Any, *args: Any) -> None:
             group.start_soon(awaiting, fop, *args)
             for _ in range(3):
                 await anyio.lowlevel.checkpoint()
 
         with anyio.fail_after(5):
             async with anyio.create_task_group() as group:
-                await in_line(group, bench.top.mkdir, bench.requesting(), first, 0o755, 0)
-                await in_line(group, afr_of(bench).transactions.close, directory)
-                await in_line(group, bench.top.mkdir, bench.requesting(), second, 0o755, 0)
-                await in_line(group, bench.top.rename, bench.call, old, new)
+                await enqueue(group, bench.top.mkdir, bench.requesting(), first, 0o755, 0)
+                await enqueue(group, afr_of(bench).transactions.close, directory)
+                await enqueue(group, bench.top.mkdir, bench.requesting(), second, 0o755, 0)
+                await enqueue(group, bench.top.rename, bench.call, old, new)
                 gate.open()
 
         assert afr_of(bench).transactions.may_keep(directory)
@@ -317,9 +315,9 @@ async def test_a_move_between_directories_does_not_wait_for_those_that_are_kept_
 
 
 @pytest.mark.both_loops
-async def test_a_heal_that_nobody_asked_for_gets_what_is_kept_open() -> None:
+async def test_background_heal_takes_over_own_eager_lock() -> None:
     async with eager_mirror() as bench:
-        untold(bench)
+        disable_contention_notices(bench)
         await bench.mkdir("a")
         with anyio.fail_after(5):
             assert (await afr_of(bench).crawler.heal(ROOT_GFID, False)).clean
@@ -329,11 +327,11 @@ async def test_a_heal_that_nobody_asked_for_gets_what_is_kept_open() -> None:
 
 
 @pytest.mark.both_loops
-async def test_a_name_without_a_gfid_gets_one_though_its_directory_is_kept_open() -> None:
+async def test_gfid_assignment_is_not_blocked_by_eager_directory_lock() -> None:
     async with eager_mirror() as bench:
-        untold(bench)
+        disable_contention_notices(bench)
         await bench.mkdir("a")
-        answers = iter([fail(errno.ENODATA)])
-        bench.switches[0].refuse = lambda name, args: next(answers, None) if name == "lookup" else None
+        replies = iter([fail(errno.ENODATA)])
+        bench.switches[0].refuse = lambda name, args: next(replies, None) if name == "lookup" else None
         with anyio.fail_after(5):
             assert (await bench.top.lookup(bench.requesting(), await bench.loc("a"))).iatt.is_dir

@@ -1,4 +1,4 @@
-"""On local bricks the lock of a file is put off. Whatever the copies answer, the result is the same as with it."""
+"""On local bricks the inode lock is deferred. For any replies, the result is the same as with the lock."""
 
 import errno
 import itertools
@@ -23,8 +23,8 @@ FILE = Loc(parent=ROOT_GFID, name=b"f")
 
 
 @attrs.define(eq=False)
-class Moody(Posix):
-    """`fates`: what becomes of each step. An errno, or something to wait for."""
+class FaultyPosix(Posix):
+    """A posix brick that fails or delays transaction steps. `fates` maps a step to an errno or an async function."""
 
     fates: dict = attrs.field(init=False, factory=dict)
 
@@ -51,32 +51,32 @@ class Moody(Posix):
 
 
 @asynccontextmanager
-async def mirror_with_a_file(folder, kind=Moody, **options):
+async def mirror_with_a_file(directory, kind=FaultyPosix, **options):
     for name in "ab":
-        (folder / name).mkdir(parents=True)
-    bricks = [kind(name, directory=str(folder / name), **options) for name in "ab"]
+        (directory / name).mkdir(parents=True)
+    bricks = [kind(name, directory=str(directory / name), **options) for name in "ab"]
     async with volgraph.open(Afr("mirror", bricks, self_heal_daemon=False, post_op_delay=60)) as vol:
         await vol.write_bytes("/f", b"old")
         yield vol, bricks
 
 
 async def state(brick):
-    """How many locks the file has there, and its marks."""
-    told = (await brick.lookup(Call(xdata={"glusterfs.inodelk-count": 1, "list-xattr": 1}), FILE)).xdata
-    marks = {key: value for key, value in told.items() if key.startswith("trusted.afr.") and any(value)}
-    return told["glusterfs.inodelk-count"], marks
+    """Return the file's lock count and its non-zero counters on a brick."""
+    xdata = (await brick.lookup(Call(xdata={"glusterfs.inodelk-count": 1, "list-xattr": 1}), FILE)).xdata
+    counters = {key: value for key, value in xdata.items() if key.startswith("trusted.afr.") and any(value)}
+    return xdata["glusterfs.inodelk-count"], counters
 
 
-class SeesLocks(Posix):
+class LockOverridingPosix(Posix):
     def finodelk(self, *args):
         return super().finodelk(*args)
 
 
 @pytest.mark.parametrize(
     ("kind", "options", "locks"),
-    [(Posix, {}, 0), (Moody, {}, 0), (SeesLocks, {}, 1), (Posix, {"io_mode": "worker"}, 1)],
+    [(Posix, {}, 0), (FaultyPosix, {}, 0), (LockOverridingPosix, {}, 1), (Posix, {"io_mode": "worker"}, 1)],
 )
-async def test_a_write_is_marked_and_locked_only_where_it_must_be(tmp_path, kind, options, locks):
+async def test_write_sets_dirty_flag_but_locks_only_when_needed(tmp_path, kind, options, locks):
     async with mirror_with_a_file(tmp_path, kind, **options) as (vol, bricks):
         async with vol.open("/f", "r+b") as file:
             await file.write(b"new")
@@ -85,29 +85,29 @@ async def test_a_write_is_marked_and_locked_only_where_it_must_be(tmp_path, kind
         assert [await state(brick) for brick in bricks] == [(0, {})] * 2
 
 
-async def outcome(folder, step, fates, offset):
-    async with mirror_with_a_file(folder) as (vol, bricks):
-        heard = 0
+async def outcome(directory, step, fates, offset):
+    async with mirror_with_a_file(directory) as (vol, bricks):
+        code = 0
         try:
             async with vol.open("/f", "r+b") as file:
                 for brick, other, fate in zip(bricks, "ba", fates, strict=True):
-                    if fate == "blames":  # which the mirror has not heard yet
+                    if fate == "blames":  # blame that the mirror has not seen yet
                         blame = {f"trusted.afr.{other}": packed(Kind.DATA, 1)}
                         await brick.xattrop(Call(), FILE, XattropKind.ADD_ARRAY, blame)
                     else:
                         brick.fates = {step: fate}
                 await file.pwrite(b"new", offset)
         except OSError as error:
-            heard = error.errno
+            code = error.errno
         for brick in bricks:
             brick.fates = {}
         await vol.graph.top.rest()
-        return heard, [(await state(brick), (folder / brick.name / "f").read_bytes()) for brick in bricks]
+        return code, [(await state(brick), (directory / brick.name / "f").read_bytes()) for brick in bricks]
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize(("step", "offset"), [("pre-op", 3), ("write", 3), ("post-op", 3), ("fsync", 0)])
-async def test_it_ends_as_with_the_lock(tmp_path, monkeypatch, step, offset):
+async def test_deferred_lock_gives_same_outcome_as_real_lock(tmp_path, monkeypatch, step, offset):
     each = [None, errno.ENOSPC, anyio.lowlevel.checkpoint, *["blames"] * (step == "pre-op")]
     for number, fates in enumerate(itertools.product(each, repeat=2)):
         without = await outcome(tmp_path / f"without-{number}", step, fates, offset)
@@ -117,9 +117,9 @@ async def test_it_ends_as_with_the_lock(tmp_path, monkeypatch, step, offset):
 
 
 @pytest.mark.parametrize(("step", "offset"), [("pre-op", 3), ("write", 3), ("post-op", 3), ("fsync", 0)])
-async def test_a_healer_waits_for_a_step_that_is_under_way(tmp_path, step, offset):
+async def test_healer_waits_for_in_flight_step_under_deferred_lock(tmp_path, step, offset):
     async with mirror_with_a_file(tmp_path) as (vol, bricks):
-        afr, reached, go_on, seen = vol.graph.top, ReplyFuture(), ReplyFuture(), []
+        afr, reached, resume, seen = vol.graph.top, ReplyFuture(), ReplyFuture(), []
         gfid = (await afr.lookup(Call(), FILE)).iatt.gfid
 
         async def write():
@@ -132,33 +132,33 @@ async def test_a_healer_waits_for_a_step_that_is_under_way(tmp_path, step, offse
             async with healing.holding(Kind.DATA):
                 seen.extend([(await state(brick))[1] for brick in bricks])
 
-        bricks[1].fates = {step: lambda: reached.resolve(None) or go_on}
+        bricks[1].fates = {step: lambda: reached.resolve(None) or resume}
         with anyio.fail_after(HANG_SECONDS):
             async with anyio.create_task_group() as group:
                 group.start_soon(write)
                 await reached
                 group.start_soon(heal)
                 await anyio.wait_all_tasks_blocked()
-                go_on.resolve(None)
+                resume.resolve(None)
         assert seen == [{}, {}]
         assert [await state(brick) for brick in bricks] == [(0, {})] * 2
 
 
-async def test_sixteen_writers_beside_a_healer(tmp_path):
-    chance, wanted = random.Random(1), bytearray(16 * 100)
+async def test_replicas_converge_with_sixteen_writers_and_concurrent_scrub(tmp_path):
+    rng, wanted = random.Random(1), bytearray(16 * 100)
 
-    async def dither():
-        for _ in range(chance.randrange(4)):
+    async def jitter():
+        for _ in range(rng.randrange(4)):
             await anyio.lowlevel.checkpoint()
 
     async with mirror_with_a_file(tmp_path) as (vol, bricks):
         for brick in bricks:
-            brick.fates = {"write": dither}
+            brick.fates = {"write": jitter}
 
         async def write(at):
             for _ in range(8):
                 async with vol.open("/f", "r+b") as file:
-                    wanted[at : at + 100] = data = chance.randbytes(100)
+                    wanted[at : at + 100] = data = rng.randbytes(100)
                     await file.pwrite(data, at)
 
         async def heal():

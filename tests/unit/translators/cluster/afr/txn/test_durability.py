@@ -1,4 +1,4 @@
-"""What was written is on the disks before its marks are cleared; what is on no disk is told."""
+"""Data is synced before the post-op clears its dirty flag, and a failed sync is reported."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from volgraph.translators.cluster.afr.txn import eager_lock
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-FOR_EVER = 3600
+FOREVER = 3600
 
 
-async def test_what_was_overwritten_is_on_the_disks_before_its_marks_are_cleared() -> None:
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_overwrite_is_fsynced_before_post_op() -> None:
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         began = bench.moment()
         await bench.top.writev(bench.call, fd, b"A", 0)
@@ -36,7 +36,7 @@ async def test_what_was_overwritten_is_on_the_disks_before_its_marks_are_cleared
         ]
 
 
-async def test_what_the_caller_has_fsynced_is_not_fsynced_once_more() -> None:
+async def test_post_op_does_not_repeat_callers_fsync() -> None:
     async with mirror() as bench:
         await bench.write("f", b"base")
         fd = await bench.open("f")
@@ -49,19 +49,19 @@ async def test_what_the_caller_has_fsynced_is_not_fsynced_once_more() -> None:
         assert [switch.seen.count("fsync") for switch in bench.switches] == [2, 2]
 
 
-@pytest.mark.parametrize("why", ["appended", "written through", "not asked for"])
-async def test_no_fsync_where_none_is_owed(why: str) -> None:
-    async with mirror(post_op_delay=FOR_EVER, ensure_durability=why != "not asked for") as bench:
-        fd = await opened(bench, flags=os.O_RDWR | (os.O_DSYNC if why == "written through" else 0))
+@pytest.mark.parametrize("reason", ["appended", "O_DSYNC", "durability off"])
+async def test_post_op_skips_fsync_for_appends_dsync_or_disabled_durability(reason: str) -> None:
+    async with mirror(post_op_delay=FOREVER, ensure_durability=reason != "durability off") as bench:
+        fd = await opened(bench, flags=os.O_RDWR | (os.O_DSYNC if reason == "O_DSYNC" else 0))
         began = bench.moment()
-        await bench.top.writev(bench.call, fd, b"A", 10 if why == "appended" else 0)
+        await bench.top.writev(bench.call, fd, b"A", 10 if reason == "appended" else 0)
         await bench.top.flush(bench.call, fd)
 
         assert "fsync" not in bench.asked_since(began)[0]
 
 
-async def test_a_copy_that_cannot_keep_what_was_written_is_blamed() -> None:
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_replica_that_fails_fsync_is_blamed() -> None:
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
         bench.switches[0].refuse = lambda name, args: fail(errno.EIO) if name == "fsync" else None
@@ -70,8 +70,8 @@ async def test_a_copy_that_cannot_keep_what_was_written_is_blamed() -> None:
         assert bench.marks()[1] == {"trusted.afr.b0": (1, 0, 0)}
 
 
-async def test_where_no_copy_can_keep_what_was_written_the_marks_stay() -> None:
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_dirty_flags_remain_if_fsync_fails_everywhere() -> None:
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
 
@@ -89,7 +89,7 @@ async def test_where_no_copy_can_keep_what_was_written_the_marks_stay() -> None:
         assert all(counters["trusted.afr.dirty"][0] for counters in bench.marks())
 
 
-async def test_an_append_behind_a_short_one_leaves_no_hole() -> None:
+async def test_append_after_short_append_leaves_no_hole() -> None:
     async with mirror() as bench:
         await bench.write("f", b"")
         fd = await bench.open("f", os.O_RDWR | os.O_APPEND)
@@ -103,7 +103,7 @@ async def test_an_append_behind_a_short_one_leaves_no_hole() -> None:
 
 
 def shorten(switch: Switch) -> None:
-    """A child writes half of the first piece."""
+    """Make the child's next write store only half of its data."""
 
     def relay(fop: Any, *args: Any, **kwargs: Any) -> Any:
         if fop is Translator.writev:
@@ -116,8 +116,8 @@ def shorten(switch: Switch) -> None:
 
 
 @pytest.mark.parametrize("how", ["fsync", "flush"])
-async def test_that_what_was_written_is_on_no_disk_is_told_to_whoever_asks_next(how: str) -> None:
-    """Once, as by a kernel that fails to write back."""
+async def test_deferred_fsync_error_is_reported_once_by_fsync_or_flush(how: str) -> None:
+    """The kernel reports a writeback error in the same way."""
     async with mirror() as bench:
         await bench.write("f", b"0123456789")
         fd = await bench.open("f")
@@ -130,16 +130,16 @@ async def test_that_what_was_written_is_on_no_disk_is_told_to_whoever_asks_next(
         for switch in bench.switches:
             switch.refuse = lambda name, args: None
 
-        ask: Any = {"fsync": bench.top.fsync, "flush": bench.top.flush}[how]
+        sync: Any = {"fsync": bench.top.fsync, "flush": bench.top.flush}[how]
         with pytest.raises(OSError, match="Input/output error"):
-            await ask(bench.call, fd)
-        await ask(bench.call, fd)
+            await sync(bench.call, fd)
+        await sync(bench.call, fd)
 
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("lost", ["before the fsync", "in the fsync"])
-async def test_less_than_a_quorum_blames_no_copy_that_is_out_of_reach_for_its_fsync(lost: str) -> None:
-    """It has taken every write; and those who reach it go on with it."""
+async def test_minority_does_not_blame_replica_unreachable_for_fsync(lost: str) -> None:
+    """That replica has applied every write, and clients that can reach it continue to use it."""
     async with clients(2, quorum_type="auto") as (one, other):
         fd = await opened(one)
         await one.top.writev(one.call, fd, b"A", 0)
@@ -162,8 +162,8 @@ async def test_less_than_a_quorum_blames_no_copy_that_is_out_of_reach_for_its_fs
         assert await other.read("f") == b"B123456789"
 
 
-async def test_where_one_copy_is_enough_one_that_is_out_of_reach_for_its_fsync_has_missed_what_was_written() -> None:
-    """It may have lost its power; that it has not, nobody can tell. So on both sides of a partition nobody is right."""
+async def test_without_quorum_replica_unreachable_for_fsync_is_blamed() -> None:
+    """It may have lost power. Writes on both sides of a partition therefore cause a split-brain."""
     async with clients(2, quorum_type="none") as (one, other):
         fd = await opened(one)
         await one.top.writev(one.call, fd, b"A", 0)
@@ -179,7 +179,7 @@ async def test_where_one_copy_is_enough_one_that_is_out_of_reach_for_its_fsync_h
             await other.read("f")
 
 
-async def test_less_than_a_quorum_blames_a_copy_that_says_it_cannot_keep_what_was_written() -> None:
+async def test_minority_blames_replica_whose_fsync_returned_eio() -> None:
     async with mirror(3) as bench:
         fd = await opened(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
@@ -195,7 +195,7 @@ async def test_less_than_a_quorum_blames_a_copy_that_says_it_cannot_keep_what_wa
 
 async def test_deferred_fsync_errors_are_kept_for_any_number_of_files(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(eager_lock, "OPEN_MAX", 2)
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+    async with mirror(post_op_delay=FOREVER) as bench:
         for name in "abc":
             await bench.write(name, b"0123456789")
         fds = [await bench.open(name) for name in "abc"]

@@ -1,5 +1,7 @@
-"""Changes of one directory's names share a lock and a pre-op; both are given back in time, and what was missed is on
-record before anybody is answered."""
+"""Entry operations in one directory share a lock and a pre-op.
+
+Both are released promptly, and a missed operation is recorded before the fop returns.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +24,9 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-FOR_EVER = 3600
+FOREVER = 3600
 DIRTY = {"trusted.afr.dirty": (0, 0, 1)}
-EAGER: dict[str, Any] = {"eager_entry_lock": "on", "post_op_delay": FOR_EVER}
+EAGER: dict[str, Any] = {"eager_entry_lock": "on", "post_op_delay": FOREVER}
 
 
 def eager_mirror(count: int = 2, **options: Any) -> Any:
@@ -37,17 +39,17 @@ def clients(**options: Any) -> Any:
 
 @asynccontextmanager
 async def pair_beside_a_brick() -> AsyncIterator[Bench]:
-    """top over b2 and (pair over b0, b1, of which both are needed)."""
+    """Yield top = afr(b2, pair), where pair = afr(b0, b1) needs both replicas."""
     bricks = [Memory(f"m{number}") for number in range(3)]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    options: dict[str, Any] = {"self_heal_daemon": False, "known_children": False, "post_op_delay": FOR_EVER}
+    options: dict[str, Any] = {"self_heal_daemon": False, "known_children": False, "post_op_delay": FOREVER}
     pair = Afr("pair", switches[:2], quorum_type="fixed", quorum_count=2, **options)
     top = Afr("top", [switches[2], pair], quorum_type="none", **options)
     async with Graph(top) as graph:
         yield Bench(graph, top, switches, bricks)
 
 
-async def given_back(bench: Bench) -> None:
+async def wait_until_unlocked(bench: Bench) -> None:
     with anyio.fail_after(5):
         while locks_left(bench):
             await anyio.lowlevel.checkpoint()
@@ -60,10 +62,10 @@ async def fsyncdir(bench: Bench, path: str = "") -> None:
     bench.top.release(fd)
 
 
-# --- one round each --------------------------------------------------------------------------------------------------
+# --- one round trip per operation ------------------------------------------------------------------------------------
 
 
-async def test_the_second_name_costs_one_round() -> None:
+async def test_later_entry_operations_cost_one_round_trip_each() -> None:
     async with eager_mirror() as bench:
         await bench.create("a")
         known = Loc((await bench.find("a")).gfid, ROOT_GFID, b"a")
@@ -76,19 +78,17 @@ async def test_the_second_name_costs_one_round() -> None:
         assert bench.marks() == [DIRTY, DIRTY]
 
 
-class Far(Switch):
+class RemoteSwitch(Switch):
     """A child in another process."""
 
     remote = True
 
 
-@pytest.mark.parametrize(("asked", "kept"), [("auto", False), ("on", True), ("off", False)])
-async def test_a_directory_that_is_also_on_a_served_brick_is_kept_only_where_that_is_asked_for(
-    asked: str, kept: bool
-) -> None:
+@pytest.mark.parametrize(("option", "kept"), [("auto", False), ("on", True), ("off", False)])
+async def test_eager_entry_lock_on_remote_bricks_is_opt_in(option: str, kept: bool) -> None:
     bricks = [Memory("m0"), Memory("m1")]
-    switches = [Switch("b0", (bricks[0],)), Far("b1", (bricks[1],))]
-    top = Afr("top", switches, eager_entry_lock=asked, post_op_delay=FOR_EVER, quorum_type="none")
+    switches = [Switch("b0", (bricks[0],)), RemoteSwitch("b1", (bricks[1],))]
+    top = Afr("top", switches, eager_entry_lock=option, post_op_delay=FOREVER, quorum_type="none")
     async with Graph(top) as graph:
         bench = Bench(graph, top, switches, bricks)
         await bench.mkdir("a")
@@ -97,7 +97,7 @@ async def test_a_directory_that_is_also_on_a_served_brick_is_kept_only_where_tha
         assert locks_left(bench) == (2 if kept else 0)
 
 
-async def test_a_directory_in_one_process_is_kept() -> None:
+async def test_eager_entry_lock_is_automatic_on_local_bricks() -> None:
     async with eager_mirror(eager_entry_lock="auto") as bench:
         await bench.mkdir("a")
 
@@ -105,7 +105,7 @@ async def test_a_directory_in_one_process_is_kept() -> None:
         assert locks_left(bench) == 2
 
 
-async def test_names_in_two_directories_do_not_wait_for_each_other() -> None:
+async def test_two_directories_hold_eager_locks_independently() -> None:
     async with eager_mirror() as bench:
         await bench.mkdir("a")
         await bench.mkdir("b")
@@ -119,18 +119,18 @@ async def test_names_in_two_directories_do_not_wait_for_each_other() -> None:
 
 
 @pytest.mark.both_loops
-async def test_an_idle_directory_is_given_back_after_the_delay() -> None:
+async def test_idle_directory_lock_is_released_after_post_op_delay() -> None:
     async with eager_mirror(post_op_delay=0.02) as bench:
         await bench.mkdir("a")
         assert locks_left(bench) == 2
         with anyio.fail_after(5):
-            while locks_left(bench):  # noqa: ASYNC110 (nothing tells)
+            while locks_left(bench):  # noqa: ASYNC110 (no event to wait for)
                 await anyio.sleep(0.01)
 
         assert bench.marks() == [{}, {}]
 
 
-async def test_after_fsyncdir_no_lock_and_no_mark_is_left() -> None:
+async def test_fsyncdir_releases_eager_lock_and_clears_dirty_flag() -> None:
     async with eager_mirror() as bench:
         await bench.mkdir("a")
         await fsyncdir(bench)
@@ -139,7 +139,7 @@ async def test_after_fsyncdir_no_lock_and_no_mark_is_left() -> None:
         assert bench.marks() == [{}, {}]
 
 
-async def test_an_optimist_keeps_the_lock_and_marks_nothing() -> None:
+async def test_optimistic_changelog_skips_dirty_flag_but_records_blame() -> None:
     async with eager_mirror(optimistic_change_log=True) as bench:
         await bench.mkdir("a")
         assert bench.marks() == [{}, {}]
@@ -150,11 +150,11 @@ async def test_an_optimist_keeps_the_lock_and_marks_nothing() -> None:
         assert "b" not in [path.strip("/") for path in bench.bricks[1].image()]
 
 
-# --- others who want it ----------------------------------------------------------------------------------------------
+# --- contention ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.both_loops
-async def test_another_client_gets_the_directory_at_once() -> None:
+async def test_eager_directory_lock_yields_to_another_client() -> None:
     async with clients() as (one, two):
         await one.mkdir("a")
         with anyio.fail_after(5):
@@ -166,7 +166,7 @@ async def test_another_client_gets_the_directory_at_once() -> None:
 
 
 @pytest.mark.both_loops
-async def test_two_clients_that_make_names_all_the_time_lock_single_names() -> None:
+async def test_contending_clients_fall_back_to_per_entry_locks() -> None:
     async with clients() as both:
         locked: list[object] = []
         both[0].switches[0].refuse = lambda name, args: locked.append(args[3]) if name == "entrylk" else None
@@ -189,7 +189,7 @@ async def test_two_clients_that_make_names_all_the_time_lock_single_names() -> N
         assert both[0].marks() == [{}, {}]
 
 
-async def test_a_directory_that_nobody_else_wants_any_more_is_locked_as_a_whole_again() -> None:
+async def test_eager_directory_lock_resumes_after_contention_ends() -> None:
     async with clients(post_op_delay=0.01) as (one, two):
         await one.mkdir("a")
         await two.mkdir("b")
@@ -203,7 +203,7 @@ async def test_a_directory_that_nobody_else_wants_any_more_is_locked_as_a_whole_
 
 
 @pytest.mark.both_loops
-async def test_a_strict_reader_gets_the_directory_at_once() -> None:
+async def test_eager_directory_lock_yields_to_strict_reader() -> None:
     async with clients(strict_reads=True) as (one, two):
         await one.mkdir("a")
         with anyio.fail_after(5):
@@ -211,7 +211,7 @@ async def test_a_strict_reader_gets_the_directory_at_once() -> None:
 
 
 @pytest.mark.both_loops
-async def test_a_healer_gets_the_directory_at_once() -> None:
+async def test_eager_directory_lock_yields_to_healer() -> None:
     async with clients() as (one, two):
         one.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
         await one.mkdir("a")
@@ -223,7 +223,7 @@ async def test_a_healer_gets_the_directory_at_once() -> None:
         assert one.marks() == [{}, {}]
 
 
-async def test_who_heals_itself_does_not_take_itself_for_another_client() -> None:
+async def test_own_heal_does_not_count_as_lock_contention() -> None:
     async with eager_mirror() as bench:
         with bench.without(1):
             await bench.mkdir("a")
@@ -234,7 +234,7 @@ async def test_who_heals_itself_does_not_take_itself_for_another_client() -> Non
 
 
 @pytest.mark.both_loops
-async def test_a_directory_may_be_removed_right_after_its_last_name() -> None:
+async def test_rmdir_succeeds_right_after_unlinking_last_entry() -> None:
     async with eager_mirror() as bench:
         await bench.mkdir("d")
         await bench.create("d/f")
@@ -248,31 +248,31 @@ async def test_a_directory_may_be_removed_right_after_its_last_name() -> None:
         assert locks_left(bench) == 0
 
 
-async def emptied(bench: Bench) -> Loc:
+async def emptied_directory(bench: Bench) -> Loc:
     await bench.mkdir("d")
     await bench.create("d/f")
     await bench.unlink("d/f")
     return await bench.loc("d")
 
 
-async def test_the_removal_of_an_emptied_directory_costs_one_round_and_keeps_its_parent() -> None:
+async def test_rmdir_reuses_eager_locks_and_keeps_parent_locked() -> None:
     async with eager_mirror() as bench:
-        there, began = await emptied(bench), bench.moment()
-        await bench.top.rmdir(bench.call, there)
+        loc, began = await emptied_directory(bench), bench.moment()
+        await bench.top.rmdir(bench.call, loc)
 
-        asked = [[fop for fop in fops if fop != "lookup"] for fops in bench.asked_since(began)]
-        assert asked == [["rmdir", "entrylk"]] * 2  # the second one unlocks it
+        sent = [[fop for fop in fops if fop != "lookup"] for fops in bench.asked_since(began)]
+        assert sent == [["rmdir", "entrylk"]] * 2  # the entrylk unlocks the removed directory
         assert bench.marks() == [DIRTY, DIRTY]
         assert locks_left(bench) == 2
 
 
 @pytest.mark.both_loops
-async def test_a_directory_stays_locked_until_every_copy_has_removed_it() -> None:
-    """Also if the caller is cancelled before."""
+async def test_directory_stays_locked_until_rmdir_completes_on_all_replicas() -> None:
+    """This holds even if the caller is cancelled."""
     async with eager_mirror() as bench:
-        there, gate = await emptied(bench), Gate(bench.switches[1], "rmdir")
+        loc, gate = await emptied_directory(bench), Gate(bench.switches[1], "rmdir")
         async with anyio.create_task_group() as group:
-            group.start_soon(bench.top.rmdir, bench.call, there)
+            group.start_soon(bench.top.rmdir, bench.call, loc)
             await gate.arrival()
             group.cancel_scope.cancel()
         assert locks_left(bench) == 4
@@ -285,12 +285,12 @@ async def test_a_directory_stays_locked_until_every_copy_has_removed_it() -> Non
         assert bench.images_equal()
 
 
-async def test_a_directory_in_use_is_not_removed_and_can_be_used_on() -> None:
+async def test_directory_stays_usable_after_rmdir_fails_with_enotempty() -> None:
     async with eager_mirror() as bench:
-        there = await emptied(bench)
+        loc = await emptied_directory(bench)
         await bench.create("d/g")
         with pytest.raises(OSError, match="not empty"):
-            await bench.top.rmdir(bench.call, there)
+            await bench.top.rmdir(bench.call, loc)
         await bench.create("d/h")
         await afr_of(bench).rest()
 
@@ -300,9 +300,9 @@ async def test_a_directory_in_use_is_not_removed_and_can_be_used_on() -> None:
 
 
 @pytest.mark.both_loops
-async def test_a_removal_that_cannot_begin_gives_the_directory_back(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rmdir_that_fails_to_start_releases_directory_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     async with eager_mirror() as bench:
-        there, transactions = await emptied(bench), afr_of(bench).transactions
+        loc, transactions = await emptied_directory(bench), afr_of(bench).transactions
 
         def refused(transaction: Any, claim: Any, change: Any, closes: bool = False) -> bool:
             transactions.leave(transaction, claim, closes)
@@ -311,7 +311,7 @@ async def test_a_removal_that_cannot_begin_gives_the_directory_back(monkeypatch:
         with monkeypatch.context() as patch:
             patch.setattr(transactions, "try_complete", refused)
             with pytest.raises(OSError):
-                await bench.top.rmdir(bench.call, there)
+                await bench.top.rmdir(bench.call, loc)
         with anyio.fail_after(5):
             await bench.create("d/g")
         await afr_of(bench).rest()
@@ -320,11 +320,11 @@ async def test_a_removal_that_cannot_begin_gives_the_directory_back(monkeypatch:
         assert locks_left(bench) == 0
 
 
-async def test_a_copy_that_misses_the_removal_of_an_emptied_directory_is_blamed_and_healed() -> None:
+async def test_replica_that_misses_rmdir_is_blamed_and_healed() -> None:
     async with eager_mirror() as bench:
-        there = await emptied(bench)
+        loc = await emptied_directory(bench)
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "rmdir" else None
-        await bench.top.rmdir(bench.call, there)
+        await bench.top.rmdir(bench.call, loc)
         bench.switches[1].refuse = lambda name, args: None
         await afr_of(bench).rest()
 
@@ -335,8 +335,8 @@ async def test_a_copy_that_misses_the_removal_of_an_emptied_directory_is_blamed_
 
 
 @pytest.mark.both_loops
-async def test_two_clients_remove_and_fill_the_same_directories() -> None:
-    """Each holds what the other one wants: nobody waits for ever, and the copies stay equal."""
+async def test_clients_racing_mkdir_and_rmdir_converge_without_deadlock() -> None:
+    """Each client holds a lock that the other one needs."""
     async with clients() as both:
 
         async def work(bench: Bench, letter: str) -> None:
@@ -360,7 +360,7 @@ async def test_two_clients_remove_and_fill_the_same_directories() -> None:
 
 
 @pytest.mark.both_loops
-async def test_a_file_moves_between_directories_that_are_both_kept() -> None:
+async def test_rename_succeeds_between_two_eagerly_locked_directories() -> None:
     async with eager_mirror() as bench:
         for name in ("a", "b"):
             await bench.mkdir(name)
@@ -374,10 +374,10 @@ async def test_a_file_moves_between_directories_that_are_both_kept() -> None:
         assert bench.images_equal()
 
 
-# --- what is missed --------------------------------------------------------------------------------------------------
+# --- missed operations -----------------------------------------------------------------------------------------------
 
 
-async def test_each_name_that_a_copy_missed_is_counted_before_the_answer() -> None:
+async def test_each_missed_entry_is_blamed_before_fop_returns() -> None:
     async with eager_mirror() as bench:
         await bench.mkdir("before")
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
@@ -392,7 +392,7 @@ async def test_each_name_that_a_copy_missed_is_counted_before_the_answer() -> No
         assert bench.images_equal()
 
 
-async def test_a_copy_that_missed_a_name_is_not_read() -> None:
+async def test_replica_that_missed_an_entry_is_not_listed() -> None:
     async with eager_mirror(read_subvolume="b1") as bench:
         await bench.mkdir("a")
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
@@ -402,8 +402,8 @@ async def test_a_copy_that_missed_a_name_is_not_read() -> None:
 
 
 @pytest.mark.both_loops
-async def test_what_is_known_of_a_new_object_is_as_old_as_the_answers() -> None:
-    """A child that went and came back while another's miss was put on record may have lost it."""
+async def test_reconnect_during_mkdir_invalidates_cached_readable_replicas() -> None:
+    """A replica that reconnected while another one was being blamed may have lost the new directory."""
     async with eager_mirror(3, quorum_type="none") as bench:
         await bench.mkdir("before")
         bench.switches[2].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
@@ -423,7 +423,7 @@ async def test_what_is_known_of_a_new_object_is_as_old_as_the_answers() -> None:
         assert afr_of(bench).replicas.known_readable(made[0]) == frozenset()
 
 
-async def test_a_child_that_goes_ends_it_and_the_next_name_is_missed_by_it() -> None:
+async def test_replica_disconnected_under_eager_lock_is_blamed_for_next_entry() -> None:
     async with eager_mirror() as bench:
         await bench.mkdir("a")
         with bench.without(1):
@@ -436,7 +436,7 @@ async def test_a_child_that_goes_ends_it_and_the_next_name_is_missed_by_it() -> 
         assert bench.marks() == [{}, {}]
 
 
-async def test_what_failed_everywhere_alike_leaves_nothing_behind() -> None:
+async def test_entry_operation_failing_everywhere_leaves_clean_changelog() -> None:
     async with eager_mirror() as bench:
         await bench.create("f")
         with pytest.raises(FileExistsError):
@@ -448,14 +448,14 @@ async def test_what_failed_everywhere_alike_leaves_nothing_behind() -> None:
         assert bench.marks() == [{}, {}]
 
 
-async def test_a_change_in_the_dark_leaves_the_marks() -> None:
+async def test_entry_operation_with_unknown_outcome_keeps_dirty_flags() -> None:
     async with eager_mirror(quorum_type="fixed", quorum_count=2) as bench:
         await bench.mkdir("a")
         bench.switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "mkdir" else None
         with pytest.raises(OSError, match="Input/output error"):
             await bench.mkdir("b")
         bench.switches[1].refuse = lambda name, args: None
-        await given_back(bench)
+        await wait_until_unlocked(bench)
 
         assert bench.marks() == [DIRTY, DIRTY]
         assert (await afr_of(bench).heal()).clean
@@ -463,13 +463,13 @@ async def test_a_change_in_the_dark_leaves_the_marks() -> None:
 
 
 @pytest.mark.both_loops
-async def test_changes_of_one_name_happen_in_the_same_order_on_all_copies() -> None:
+async def test_operations_on_one_entry_are_ordered_on_all_replicas() -> None:
     async with eager_mirror() as bench:
         await bench.mkdir("before")
         gate = Gate(bench.switches[1], "mkdir")
-        place = await bench.loc("d")
-        async with gate.holding(bench.top.mkdir, bench.requesting(), place, 0o755, 0) as group:
-            group.start_soon(awaiting, bench.top.rename, bench.call, place, await bench.loc("e"))
+        loc = await bench.loc("d")
+        async with gate.holding(bench.top.mkdir, bench.requesting(), loc, 0o755, 0) as group:
+            group.start_soon(awaiting, bench.top.rename, bench.call, loc, await bench.loc("e"))
             await anyio.lowlevel.checkpoint()
             assert "rename" not in bench.switches[0].seen
             gate.open()
@@ -479,7 +479,7 @@ async def test_changes_of_one_name_happen_in_the_same_order_on_all_copies() -> N
 
 
 @pytest.mark.both_loops
-async def test_who_is_cancelled_leaves_a_whole_name_and_no_lock() -> None:
+async def test_cancelled_create_completes_everywhere_and_leaks_nothing() -> None:
     async with eager_mirror() as bench:
         await bench.mkdir("before")
         gate = Gate(bench.switches[1], "create")
@@ -498,7 +498,7 @@ async def test_who_is_cancelled_leaves_a_whole_name_and_no_lock() -> None:
         assert bench.marks() == [{}, {}]
 
 
-async def test_a_mark_of_a_name_in_what_is_no_directory_is_forgotten() -> None:
+async def test_heal_clears_entry_dirty_flag_on_regular_file() -> None:
     async with eager_mirror() as bench:
         fd = await bench.create("f")
         await afr_of(bench).rest()
@@ -512,10 +512,10 @@ async def test_a_mark_of_a_name_in_what_is_no_directory_is_forgotten() -> None:
         assert (await afr_of(bench).pending()).clean
 
 
-# --- clusters below --------------------------------------------------------------------------------------------------
+# --- nested mirrors --------------------------------------------------------------------------------------------------
 
 
-async def test_locks_on_what_is_up_below_a_cluster_that_is_down_are_given_back() -> None:
+async def test_locks_are_released_below_inner_mirror_that_lost_quorum() -> None:
     async with pair_beside_a_brick() as bench:
         await bench.write("f", b"text")
         fd = await bench.open("f")

@@ -1,4 +1,4 @@
-"""Writes of one file share a lock and a pre-op; both are given back in time, and what was missed is on record."""
+"""Writes to one file share a lock and a pre-op. Both are released promptly, and missed writes are recorded."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from volgraph.testing.sweeps.injection import OK
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-FOR_EVER = 3600
+FOREVER = 3600
 
 
-async def asked_by(bench: Bench, fop: Awaitable[object]) -> list[list[str]]:
-    """What each child is asked to do for it."""
+async def fops_sent_by(bench: Bench, fop: Awaitable[object]) -> list[list[str]]:
+    """Await `fop`, and return the fops that each child received for it."""
     began = bench.moment()
     await fop
     return bench.asked_since(began)
 
 
-async def test_the_second_write_costs_one_round() -> None:
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_second_write_costs_one_round_trip() -> None:
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
 
-        assert await asked_by(bench, bench.top.writev(bench.call, fd, b"B", 1)) == [["writev"], ["writev"]]
+        assert await fops_sent_by(bench, bench.top.writev(bench.call, fd, b"B", 1)) == [["writev"], ["writev"]]
 
 
-async def test_reading_what_is_being_written_costs_one_round_on_one_copy() -> None:
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_read_under_eager_lock_costs_one_fop_on_one_replica() -> None:
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
         await bench.top.readv(bench.call, fd, 10, 0)
@@ -49,8 +49,8 @@ async def test_reading_what_is_being_written_costs_one_round_on_one_copy() -> No
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("how", ["flush", "fsync", "release"])
-async def test_closing_the_file_leaves_no_lock_and_no_mark(how: str) -> None:
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_closing_file_releases_eager_lock_and_clears_dirty_flag(how: str) -> None:
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
         assert locks_left(bench) == 2
@@ -66,36 +66,36 @@ async def test_closing_the_file_leaves_no_lock_and_no_mark(how: str) -> None:
 
 
 @pytest.mark.both_loops
-async def test_an_idle_file_is_given_back_after_the_delay() -> None:
+async def test_idle_file_lock_is_released_after_post_op_delay() -> None:
     async with mirror(post_op_delay=0.02) as bench:
         fd = await opened(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
         assert bench.marks() == [{"trusted.afr.dirty": (1, 0, 0)}] * 2
         with anyio.fail_after(5):
-            while locks_left(bench):  # noqa: ASYNC110 (nothing tells)
+            while locks_left(bench):  # noqa: ASYNC110 (no event to wait for)
                 await anyio.sleep(0.01)
 
         assert bench.marks() == [{}, {}]
 
 
-def listening(person: Person) -> list[str]:
-    """The names of the fops that go over its connections from now on."""
-    asked: list[str] = []
-    for connection in person.connections:
-        connection.decide = lambda moment: asked.append(moment.fop) or OK  # type: ignore[func-returns-value]
-    return asked
+def record_fops(client: Person) -> list[str]:
+    """Return a list that collects the names of the client's fops from now on."""
+    fops: list[str] = []
+    for connection in client.connections:
+        connection.decide = lambda moment: fops.append(moment.fop) or OK  # type: ignore[func-returns-value]
+    return fops
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_file_in_use_stays_locked_until_one_to_two_delays_after_its_last_write(backend: str) -> None:
-    async def play() -> None:
+def test_eager_lock_expires_within_two_delays_of_last_write(backend: str) -> None:
+    async def main() -> None:
         async with stage(post_op_delay=1.0) as (one,):
             fd = await one.make(b"f", b"0123456789")
-            asked = listening(one)
+            fops = record_fops(one)
             for _ in range(10):
                 await one.write(fd, b"A")
                 await anyio.sleep(0.4)
-            assert asked.count("finodelk") == 2, "locked once, on each copy"
+            assert fops.count("finodelk") == 2, "locked once, on each replica"
             await one.write(fd, b"A")
             await anyio.sleep(0.99)
             assert one.locks == 2
@@ -103,30 +103,30 @@ def test_a_file_in_use_stays_locked_until_one_to_two_delays_after_its_last_write
             assert one.locks == 0
             assert not one.marked
 
-    run(play, 0, backend)
+    run(main, 0, backend)
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_without_a_delay_the_last_of_several_writes_at_once_gives_the_file_back(backend: str) -> None:
-    async def play() -> None:
+def test_with_zero_delay_last_concurrent_write_releases_lock(backend: str) -> None:
+    async def main() -> None:
         async with stage(post_op_delay=0) as (one,):
             fd = await one.make(b"f", b"0123456789")
-            asked = listening(one)
+            fops = record_fops(one)
             for connection in one.connections:
                 connection.before["writev"] = 1.0
             async with anyio.create_task_group() as group:
-                for place in range(5):
-                    group.start_soon(one.write, fd, b"A", place)
+                for offset in range(5):
+                    group.start_soon(one.write, fd, b"A", offset)
             await anyio.sleep(0.1)
             assert one.locks == 0
             assert not one.marked
-            assert asked.count("fxattrop") == 4, "one pre-op and one post-op, on each copy"
+            assert fops.count("fxattrop") == 4, "one pre-op and one post-op, on each replica"
 
-    run(play, 0, backend)
+    run(main, 0, backend)
 
 
-async def test_without_eager_lock_each_write_gives_all_back_before_it_answers() -> None:
-    async with mirror(eager_lock=False, post_op_delay=FOR_EVER) as bench:
+async def test_without_eager_lock_write_unlocks_before_returning() -> None:
+    async with mirror(eager_lock=False, post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
 
@@ -135,8 +135,8 @@ async def test_without_eager_lock_each_write_gives_all_back_before_it_answers() 
 
 
 @pytest.mark.both_loops
-async def test_another_client_gets_the_lock_at_once() -> None:
-    async with clients(post_op_delay=FOR_EVER) as (one, two):
+async def test_eager_lock_yields_to_another_client() -> None:
+    async with clients(post_op_delay=FOREVER) as (one, two):
         fd = await opened(one)
         await one.top.writev(one.call, fd, b"A", 0)
         other = await two.open("f")
@@ -149,21 +149,21 @@ async def test_another_client_gets_the_lock_at_once() -> None:
 
 
 @pytest.mark.both_loops
-async def test_two_clients_that_write_all_the_time_both_get_on() -> None:
-    async with clients(post_op_delay=FOR_EVER) as benches:
+async def test_two_continuous_writers_both_make_progress() -> None:
+    async with clients(post_op_delay=FOREVER) as benches:
         await opened(benches[0])
 
-        async def write(bench: Bench, at: int) -> None:
+        async def write(bench: Bench, offset: int) -> None:
             fd = await bench.open("f")
             for number in range(20):
-                await bench.top.writev(bench.call, fd, b"%d" % (number % 10), at)
+                await bench.top.writev(bench.call, fd, b"%d" % (number % 10), offset)
                 await anyio.lowlevel.checkpoint()
             await bench.top.flush(bench.call, fd)
 
         with anyio.fail_after(20):
             async with anyio.create_task_group() as group:
-                for at, bench in enumerate(benches):
-                    group.start_soon(write, bench, at)
+                for offset, bench in enumerate(benches):
+                    group.start_soon(write, bench, offset)
 
         assert await benches[0].read("f") == b"9923456789"
         assert benches[0].images_equal()
@@ -171,8 +171,8 @@ async def test_two_clients_that_write_all_the_time_both_get_on() -> None:
 
 
 @pytest.mark.both_loops
-async def test_a_healer_gets_the_lock_at_once() -> None:
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_eager_lock_yields_to_healer() -> None:
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         with bench.without(1):
             await bench.top.writev(bench.call, fd, b"A", 0)
@@ -185,42 +185,42 @@ async def test_a_healer_gets_the_lock_at_once() -> None:
 
 
 @pytest.mark.both_loops
-async def test_attributes_are_changed_without_giving_the_file_back() -> None:
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_setattr_does_not_release_eager_lock() -> None:
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
         with anyio.fail_after(5):
             await bench.top.setattr(bench.call, Loc(fd.gfid), NewAttributes(mode=0o600))
 
-        assert await asked_by(bench, bench.top.writev(bench.call, fd, b"B", 1)) == [["writev"], ["writev"]]
+        assert await fops_sent_by(bench, bench.top.writev(bench.call, fd, b"B", 1)) == [["writev"], ["writev"]]
 
 
-# --- who missed something ---------------------------------------------------------------------------------------------
+# --- missed writes ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_copy_that_fails_is_blamed_before_the_write_is_acked_and_is_not_written_again() -> None:
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_failed_replica_is_blamed_before_ack_and_then_skipped() -> None:
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
         bench.switches[0].refuse = lambda name, args: fail(errno.EIO) if name == "writev" else None
         await bench.top.writev(bench.call, fd, b"B", 1)
         assert bench.marks()[1]["trusted.afr.b0"] == (1, 0, 0)
 
-        assert await asked_by(bench, bench.top.writev(bench.call, fd, b"C", 2)) == [[], ["writev"]]
+        assert await fops_sent_by(bench, bench.top.writev(bench.call, fd, b"C", 2)) == [[], ["writev"]]
         assert await bench.read("f") == b"ABC3456789"
 
 
-async def test_writes_without_a_copy_cost_one_round_too() -> None:
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_degraded_write_also_costs_one_round_trip() -> None:
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         bench.switches[0].turn(False)
         await bench.top.writev(bench.call, fd, b"A", 0)
 
-        assert await asked_by(bench, bench.top.writev(bench.call, fd, b"B", 1)) == [[], ["writev"]]
+        assert await fops_sent_by(bench, bench.top.writev(bench.call, fd, b"B", 1)) == [[], ["writev"]]
 
 
-async def test_a_copy_that_comes_back_is_written_again_and_stays_blamed() -> None:
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_reconnected_replica_receives_writes_but_stays_blamed() -> None:
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         with bench.without(0):
             await bench.top.writev(bench.call, fd, b"A", 0)
@@ -232,8 +232,8 @@ async def test_a_copy_that_comes_back_is_written_again_and_stays_blamed() -> Non
         assert await bench.read("f") == b"AB23456789"
 
 
-async def test_a_child_that_was_away_for_a_moment_has_lost_its_lock_and_takes_no_further_part() -> None:
-    async with mirror(3, post_op_delay=FOR_EVER) as bench:
+async def test_replica_reconnecting_mid_transaction_gets_no_post_op() -> None:
+    async with mirror(3, post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         gate = Gate(bench.switches[1], "writev")
         async with gate.holding(bench.top.writev, bench.call, fd, b"A", 0):
@@ -248,23 +248,23 @@ async def test_a_child_that_was_away_for_a_moment_has_lost_its_lock_and_takes_no
 
 
 @pytest.mark.both_loops
-async def test_two_writes_under_one_lock_that_each_miss_another_copy_are_not_both_acked() -> None:
-    """F04: the second would be only on copies that the first has left behind."""
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_concurrent_writes_missing_different_replicas_are_not_both_acked() -> None:
+    """The second write would exist only on replicas that missed the first."""
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
         gates = [Gate(switch, "writev") for switch in bench.switches]
         errors: list[OSError] = []
 
-        async def write(data: bytes, at: int) -> None:
+        async def write(data: bytes, offset: int) -> None:
             try:
-                await bench.top.writev(bench.call, fd, data, at)
+                await bench.top.writev(bench.call, fd, data, offset)
             except OSError as error:
                 errors.append(error)
 
         async with anyio.create_task_group() as group:
-            for at, data in ((1, b"B"), (2, b"C")):
-                group.start_soon(write, data, at)
+            for offset, data in ((1, b"B"), (2, b"C")):
+                group.start_soon(write, data, offset)
             while not all(gate.count == 2 for gate in gates):
                 await anyio.lowlevel.checkpoint()
             gates[0].fail(0, fail(errno.EIO))
@@ -280,15 +280,15 @@ async def test_two_writes_under_one_lock_that_each_miss_another_copy_are_not_bot
 
 
 @pytest.mark.both_loops
-async def test_writes_that_overlap_are_made_one_after_the_other_and_others_at_once() -> None:
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_overlapping_writes_are_serialized_and_disjoint_ones_concurrent() -> None:
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         await bench.top.writev(bench.call, fd, b"A", 0)
         gate = Gate(bench.switches[1], "writev")
         began = bench.moment()
         async with anyio.create_task_group() as group:
-            for data, at in ((b"BB", 1), (b"CC", 2), (b"D", 5)):
-                group.start_soon(awaiting, bench.top.writev, bench.call, fd, data, at)
+            for data, offset in ((b"BB", 1), (b"CC", 2), (b"D", 5)):
+                group.start_soon(awaiting, bench.top.writev, bench.call, fd, data, offset)
                 await anyio.wait_all_tasks_blocked()
             assert bench.asked_since(began)[0] == ["writev"] * 2
             gate.open()
@@ -299,9 +299,9 @@ async def test_writes_that_overlap_are_made_one_after_the_other_and_others_at_on
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("stale", [False, True])
-async def test_appended_bytes_stand_at_one_place_on_all_copies(stale: bool) -> None:
-    """F61: a copy that has missed something ends elsewhere."""
-    async with clients(post_op_delay=FOR_EVER) as benches:
+async def test_appends_land_at_same_offset_on_all_replicas(stale: bool) -> None:
+    """A stale replica has a different file size."""
+    async with clients(post_op_delay=FOREVER) as benches:
         await benches[0].write("f", b"one ")
         if stale:
             benches[0].switches[1].turn(False)
@@ -327,8 +327,8 @@ async def test_appended_bytes_stand_at_one_place_on_all_copies(stale: bool) -> N
 
 
 @pytest.mark.parametrize("failures", [1, 2])
-async def test_an_append_asks_the_next_copy_for_the_end_of_the_file_when_one_fails(failures: int) -> None:
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_append_size_query_fails_over_to_next_replica(failures: int) -> None:
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench, flags=os.O_RDWR | os.O_APPEND)
         failed: list[OSError] = []
 
@@ -355,9 +355,9 @@ async def test_an_append_asks_the_next_copy_for_the_end_of_the_file_when_one_fai
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("later", ["flush", "write over it", "append"])
-async def test_a_cancelled_write_keeps_its_place_until_it_is_done(later: str) -> None:
-    """It may reach a copy at any time: what is acked after it must not be overtaken, nor the marks be cleared."""
-    async with mirror(post_op_delay=FOR_EVER) as bench:
+async def test_cancelled_write_blocks_later_fops_until_it_completes(later: str) -> None:
+    """It may reach a replica at any time, so it must precede both later writes and the post-op."""
+    async with mirror(post_op_delay=FOREVER) as bench:
         fd = await opened(bench)
         appending = await bench.open("f", os.O_RDWR | os.O_APPEND)
         await bench.top.writev(bench.call, fd, b"first", 0)
@@ -374,7 +374,7 @@ async def test_a_cancelled_write_keeps_its_place_until_it_is_done(later: str) ->
         with anyio.move_on_after(0.01):
             await bench.top.writev(bench.call, fd, b"AAAAA", 0)
         del switch.__dict__["relay"]
-        ended: list[str] = []
+        finished: list[str] = []
 
         async def after() -> None:
             if later == "flush":
@@ -383,12 +383,12 @@ async def test_a_cancelled_write_keeps_its_place_until_it_is_done(later: str) ->
                 await bench.top.writev(bench.call, appending, b"BBB", 0)
             else:
                 await bench.top.writev(bench.call, fd, b"BBB", 0)
-            ended.append(later)
+            finished.append(later)
 
         async with anyio.create_task_group() as group:
             group.start_soon(after)
             await anyio.wait_all_tasks_blocked()
-            assert ended == []
+            assert finished == []
             assert any(bench.marks())
             arrives.set()
         await bench.top.flush(bench.call, fd)
@@ -399,7 +399,7 @@ async def test_a_cancelled_write_keeps_its_place_until_it_is_done(later: str) ->
         assert bench.marks() == [{}, {}]
 
 
-async def test_the_copies_are_told_where_appended_bytes_go_and_do_not_append_themselves() -> None:
+async def test_append_is_sent_to_replicas_with_explicit_offset() -> None:
     async with mirror() as bench:
         await bench.write("f", b"text")
         fd, writes = await bench.open("f"), []

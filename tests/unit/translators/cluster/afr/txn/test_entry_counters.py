@@ -1,4 +1,4 @@
-"""How changed names are marked, so that healers of GlusterFS understand it, and how their marks are understood."""
+"""Changelog counters of entry operations, compatible in both directions with GlusterFS."""
 
 import errno
 import struct
@@ -30,7 +30,7 @@ class Mirror:
         return gfid
 
     async def blame(self, path: str) -> tuple[int, ...] | None:
-        """What `a` says of `b`: data, metadata, entry; None where it says nothing."""
+        """Return the data, metadata and entry counters that `a` holds against `b`, or None without the xattr."""
         values = (await self.a.getxattr(Call(), Loc(await self.gfid(path)), None)).values
         return struct.unpack(">3I", values[BLAME]) if BLAME in values else None
 
@@ -42,7 +42,7 @@ async def mirror(anyio_backend: str) -> AsyncIterator[Mirror]:
         yield Mirror(volume, a, b)
 
 
-async def test_names_are_blamed_in_the_data_counter_too(mirror: Mirror) -> None:
+async def test_missed_entry_operation_also_increments_data_counter(mirror: Mirror) -> None:
     await mirror.volume.mkdir("/d")
     mirror.b.turn(False)
     await mirror.volume.write_bytes("/d/f", b"x")
@@ -52,14 +52,14 @@ async def test_names_are_blamed_in_the_data_counter_too(mirror: Mirror) -> None:
     assert await mirror.blame("/d/e") == (1, 1, 1)
 
 
-async def test_a_new_symlink_bears_no_mark(mirror: Mirror) -> None:
+async def test_new_symlink_gets_no_pending_counters(mirror: Mirror) -> None:
     mirror.b.turn(False)
     await mirror.volume.symlink("target", "/link")
 
     assert not any(await mirror.blame("/link") or ())
 
 
-async def test_a_symlink_without_a_mark_is_made_where_it_is_missing(mirror: Mirror) -> None:
+async def test_heal_creates_missing_symlink_without_pending_counters(mirror: Mirror) -> None:
     mirror.b.turn(False)
     await mirror.volume.symlink("target", "/link")
     mirror.b.turn(True)
@@ -72,8 +72,8 @@ async def test_a_symlink_without_a_mark_is_made_where_it_is_missing(mirror: Mirr
 
 
 @pytest.mark.parametrize("counters", [(1, 1, 1), (0, 0, 1), (1, 0, 0), (3, 0, 1)])
-async def test_every_mark_that_a_directory_can_bear_is_taken_back(mirror: Mirror, counters: tuple[int, ...]) -> None:
-    """A client of GlusterFS marks a directory in the data counter too when it is new."""
+async def test_heal_clears_every_counter_combination_on_directory(mirror: Mirror, counters: tuple[int, ...]) -> None:
+    """A GlusterFS client also increments the data counter of a new directory."""
     await mirror.volume.mkdir("/d")
     loc = Loc(await mirror.gfid("/d"))
     await mirror.a.xattrop(Call(), loc, XattropKind.ADD_ARRAY, {BLAME: struct.pack(">3I", *counters)})
@@ -84,8 +84,8 @@ async def test_every_mark_that_a_directory_can_bear_is_taken_back(mirror: Mirror
     assert (await mirror.volume.pending()).pending == []
 
 
-async def test_a_heal_that_is_asked_for_waits_for_the_one_in_the_background() -> None:
-    """Two healers at once would find each other's locks, and the second would report everything as pending."""
+async def test_explicit_heal_waits_for_background_heal() -> None:
+    """Concurrent healers would meet each other's locks, and the second would report everything as pending."""
     a, b = (Switch(name, [Memory(f"{name}-brick")]) for name in "ab")
     async with volgraph.open(Afr("mirror", [a, b])) as volume:
         b.turn(False)
@@ -100,8 +100,8 @@ async def test_a_heal_that_is_asked_for_waits_for_the_one_in_the_background() ->
             await b.lookup(Call(), Loc(parent=ROOT_GFID, name=b"%d" % number))
 
 
-async def test_a_change_that_the_copies_refuse_with_different_errors_leaves_no_mark(mirror: Mirror) -> None:
-    """While another client fills a folder, the copies may give different reasons not to replace it."""
+async def test_rename_refused_with_differing_errors_leaves_clean_changelog(mirror: Mirror) -> None:
+    """While another client fills a directory, the replicas may refuse to replace it with different errors."""
     await mirror.volume.makedirs("/old/inside")
     await mirror.volume.mkdir("/new")
     mirror.a.refuse = lambda name, args: fail(errno.EEXIST) if name == "rename" else None

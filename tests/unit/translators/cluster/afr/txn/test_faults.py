@@ -1,4 +1,4 @@
-"""A fault of the healer itself is told, and ends neither the heal of other objects nor the program."""
+"""A bug in the healer is reported, and stops neither the heal of other objects nor the process."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 LINE = "internal error: KeyError at test_faults.py:"
 
 
-class Faulty:
-    """The step that heals bytes, with a fault in one file."""
+class BuggyDataHeal:
+    """A data heal step that raises for one file."""
 
     def __init__(self) -> None:
         self.gfid: Gfid | None = None
@@ -34,15 +34,15 @@ class Faulty:
 
 
 @pytest.fixture
-def faulty(monkeypatch: pytest.MonkeyPatch) -> Faulty:
-    step = Faulty()
+def faulty(monkeypatch: pytest.MonkeyPatch) -> BuggyDataHeal:
+    step = BuggyDataHeal()
     monkeypatch.setitem(inode.HEALERS, Kind.DATA, step)
     return step
 
 
 @pytest.mark.both_loops
-async def test_the_background_healer_goes_on_and_tries_again_later(
-    faulty: Faulty, faults: list[logging.LogRecord]
+async def test_background_healer_continues_after_internal_error_and_retries(
+    faulty: BuggyDataHeal, faults: list[logging.LogRecord]
 ) -> None:
     async with mirror(self_heal_daemon=True) as bench:
         afr = afr_of(bench)
@@ -65,12 +65,12 @@ async def test_the_background_healer_goes_on_and_tries_again_later(
             while afr.crawler.trouble:
                 await bench.graph.next_change()
         await healed(bench)
-    assert sum(record.exc_info is not None for record in faults) == 1  # the traceback stands in the log once
+    assert sum(record.exc_info is not None for record in faults) == 1  # the traceback is logged once
     faults.clear()
 
 
-async def test_a_heal_that_a_person_asks_for_reports_the_object(
-    faulty: Faulty, faults: list[logging.LogRecord]
+async def test_explicit_heal_reports_object_with_internal_error_as_failed(
+    faulty: BuggyDataHeal, faults: list[logging.LogRecord]
 ) -> None:
     async with mirror() as bench:
         await bench.write("f", b"old" * 30_000)
@@ -84,7 +84,7 @@ async def test_a_heal_that_a_person_asks_for_reports_the_object(
     faults.clear()
 
 
-async def test_a_batch_with_a_fault_is_healed_one_by_one(
+async def test_batch_with_internal_error_falls_back_to_individual_heals(
     monkeypatch: pytest.MonkeyPatch, faults: list[logging.LogRecord]
 ) -> None:
     async def fails(afr: object, run: object, waiting: dict[Gfid, None]) -> None:
@@ -101,7 +101,7 @@ async def test_a_batch_with_a_fault_is_healed_one_by_one(
     faults.clear()
 
 
-async def test_a_fault_outside_of_an_object_is_an_error_of_the_heal(
+async def test_internal_error_outside_any_object_fails_heal_with_eio(
     monkeypatch: pytest.MonkeyPatch, faults: list[logging.LogRecord]
 ) -> None:
     async def fails(*args: Any) -> None:

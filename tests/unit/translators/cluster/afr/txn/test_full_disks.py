@@ -1,4 +1,4 @@
-"""The copies refuse changes in turn, as disks do that run out of inodes, and no heal comes between."""
+"""The replicas refuse changes in turn, like disks that run out of inodes, with no heal in between."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from volgraph.graph import Loc, fail
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-MAKING = ("create", "mknod", "mkdir")
-SHARING = pytest.mark.parametrize("sharing", ["on", "off"])
+CREATING_FOPS = ("create", "mknod", "mkdir")
+BOTH_LOCK_MODES = pytest.mark.parametrize("eager", ["on", "off"])
 
 
 @contextmanager
@@ -24,18 +24,18 @@ def full(bench: Bench, child: int, *fops: str) -> Iterator[None]:
     bench.switches[child].refuse = lambda *_: None
 
 
-async def with_latest_bytes_where_a_name_is_missing(bench: Bench) -> None:
+async def make_both_replicas_stale(bench: Bench) -> None:
     await bench.write("file", b"old")
-    with full(bench, 1, *MAKING):
+    with full(bench, 1, *CREATING_FOPS):
         await bench.write("other", b"other")
     with full(bench, 0, "ftruncate", "writev"):
         await bench.write("file", b"latest")
 
 
-@SHARING
-async def test_a_removed_file_is_gone_from_the_copy_that_had_its_latest_bytes(sharing):
-    async with mirror(eager_entry_lock=sharing) as bench:
-        await with_latest_bytes_where_a_name_is_missing(bench)
+@BOTH_LOCK_MODES
+async def test_unlinked_file_is_not_resurrected_by_replica_with_newest_data(eager):
+    async with mirror(eager_entry_lock=eager) as bench:
+        await make_both_replicas_stale(bench)
 
         await bench.unlink("file")
 
@@ -44,11 +44,11 @@ async def test_a_removed_file_is_gone_from_the_copy_that_had_its_latest_bytes(sh
         assert await bench.names() == ["other"]
 
 
-@SHARING
-async def test_so_is_a_replaced_one(sharing):
-    async with mirror(eager_entry_lock=sharing) as bench:
+@BOTH_LOCK_MODES
+async def test_replaced_file_is_not_resurrected_by_replica_with_newest_data(eager):
+    async with mirror(eager_entry_lock=eager) as bench:
         await bench.write("new", b"new")
-        await with_latest_bytes_where_a_name_is_missing(bench)
+        await make_both_replicas_stale(bench)
 
         await bench.rename("new", "file")
 
@@ -56,11 +56,11 @@ async def test_so_is_a_replaced_one(sharing):
         assert (await bench.names(), await bench.read("file")) == (["file", "other"], b"new")
 
 
-@SHARING
-async def test_a_removal_makes_room_at_once_on_a_copy_that_has_just_refused_a_file(sharing):
-    async with mirror(eager_entry_lock=sharing) as bench:
+@BOTH_LOCK_MODES
+async def test_unlink_still_reaches_replica_that_just_returned_enospc(eager):
+    async with mirror(eager_entry_lock=eager) as bench:
         await bench.write("large", b"large")
-        with full(bench, 1, *MAKING):
+        with full(bench, 1, *CREATING_FOPS):
             await bench.write("other", b"other")
             moment = bench.moment()
 
@@ -69,24 +69,24 @@ async def test_a_removal_makes_room_at_once_on_a_copy_that_has_just_refused_a_fi
         assert "unlink" in bench.asked_since(moment)[1]
 
 
-@SHARING
-async def test_the_error_is_that_of_the_good_copy_and_not_of_one_that_lacks_the_folder(sharing):
-    async with mirror(eager_entry_lock=sharing, optimistic_change_log=False) as bench:
-        with full(bench, 1, *MAKING):
+@BOTH_LOCK_MODES
+async def test_good_replicas_enospc_outranks_stale_replicas_missing_parent(eager):
+    async with mirror(eager_entry_lock=eager, optimistic_change_log=False) as bench:
+        with full(bench, 1, *CREATING_FOPS):
             await bench.mkdir("folder")
-            with full(bench, 0, "xattrop", *MAKING), pytest.raises(OSError, match="No space left"):
+            with full(bench, 0, "xattrop", *CREATING_FOPS), pytest.raises(OSError, match="No space left"):
                 await bench.create("folder/new")
 
 
-@SHARING
-@pytest.mark.parametrize("still_full", [(), MAKING], ids=["with room", "one is still full"])
-async def test_a_file_moves_between_folders_of_which_each_copy_has_only_one_whole(sharing, still_full):
-    async with mirror(eager_entry_lock=sharing) as bench:
+@BOTH_LOCK_MODES
+@pytest.mark.parametrize("still_full", [(), CREATING_FOPS], ids=["both have space", "one is still full"])
+async def test_rename_succeeds_between_directories_stale_on_different_replicas(eager, still_full):
+    async with mirror(eager_entry_lock=eager) as bench:
         await bench.mkdir("one")
         await bench.mkdir("two")
-        with full(bench, 1, *MAKING):
+        with full(bench, 1, *CREATING_FOPS):
             await bench.write("one/kept", b"kept")
-        with full(bench, 0, *MAKING):
+        with full(bench, 0, *CREATING_FOPS):
             await bench.write("two/moved", b"moved")
 
         with full(bench, 0, *still_full):
@@ -98,21 +98,21 @@ async def test_a_file_moves_between_folders_of_which_each_copy_has_only_one_whol
         assert (await bench.read("one/kept"), await bench.read("one/moved")) == (b"kept", b"moved")
 
 
-async def moved_by_a_link(bench: Bench, old: str, new: str) -> None:
+async def link_then_unlink(bench: Bench, old: str, new: str) -> None:
     await bench.top.link(bench.call, Loc((await bench.find(old)).gfid), await bench.loc(new))
     await bench.unlink(old)
 
 
-@SHARING
+@BOTH_LOCK_MODES
 @pytest.mark.parametrize("new", ["moved", "sorted/photo"])
-async def test_a_file_that_is_moved_by_a_link_stays_on_a_copy_that_has_no_room_for_the_new_name(sharing, new):
-    async with mirror(eager_entry_lock=sharing) as bench:
+async def test_link_then_unlink_keeps_data_on_replica_that_refused_link(eager, new):
+    async with mirror(eager_entry_lock=eager) as bench:
         await bench.write("photo", b"whole")
-        with full(bench, 1, "link", *MAKING):
+        with full(bench, 1, "link", *CREATING_FOPS):
             await bench.mkdir("sorted")
             moment = bench.moment()
 
-            await moved_by_a_link(bench, "photo", new)
+            await link_then_unlink(bench, "photo", new)
 
             assert "photo" not in await bench.names()
             assert await bench.read(new) == b"whole"
@@ -121,12 +121,12 @@ async def test_a_file_that_is_moved_by_a_link_stays_on_a_copy_that_has_no_room_f
         assert ("photo" in await bench.names(), await bench.read(new)) == (False, b"whole")
 
 
-@SHARING
-async def test_the_removal_of_both_names_makes_room_there(sharing):
-    async with mirror(eager_entry_lock=sharing) as bench:
+@BOTH_LOCK_MODES
+async def test_unlinking_both_names_removes_file_from_full_replica(eager):
+    async with mirror(eager_entry_lock=eager) as bench:
         await bench.write("photo", b"whole")
         with full(bench, 1, "link"):
-            await moved_by_a_link(bench, "photo", "moved")
+            await link_then_unlink(bench, "photo", "moved")
             await bench.unlink("moved")
 
             await healed(bench)

@@ -1,4 +1,4 @@
-"""Locks on several children: nothing is left behind, and nobody waits in a circle."""
+"""Locks across several children neither leak nor deadlock."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ME = Call(client="me", lk_owner=b"me")
 
 
 async def lock_first_brick(bench: Bench, domain: str, gfid: Gfid) -> None:
-    """Somebody else is in the way, on the first brick only."""
+    """Take a conflicting lock as another client, on the first brick only."""
     await bench.bricks[0].inodelk(OTHER, domain, Loc(gfid), LockCommand.SET, Flock())
 
 
@@ -50,11 +50,11 @@ async def until_waiting(bench: Bench, child: int = 0) -> None:
             await anyio.lowlevel.checkpoint()
 
 
-# --- locks of callers above ------------------------------------------------------------------------------------------
+# --- application locks -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("leave", ["unlock", "disconnect"])
-async def test_who_gives_up_waiting_on_one_child_does_not_get_the_lock_on_the_next(leave: str) -> None:
+async def test_withdrawn_lock_request_does_not_proceed_to_next_replica(leave: str) -> None:
     async with mirror() as bench:
         await bench.write("f", b"x")
         gfid = (await bench.find("f")).gfid
@@ -76,10 +76,10 @@ async def test_who_gives_up_waiting_on_one_child_does_not_get_the_lock_on_the_ne
                 bench.top.disconnect("me")
 
         assert errors == [errno.ECANCELED]
-        assert locks_left(bench) == 1  # the other one's
+        assert locks_left(bench) == 1  # the other client's
 
 
-async def test_a_lock_that_nobody_gave_up_is_granted_on_all() -> None:
+async def test_blocking_lock_is_granted_on_all_replicas_after_holder_leaves() -> None:
     async with mirror() as bench:
         gfid = await bench.mkdir("d")
         await lock_first_brick(bench, "app", gfid)
@@ -106,7 +106,7 @@ async def lock_everywhere(bench: Bench, fop: str, call: Call, fd: Fd, wait: bool
 
 
 @pytest.mark.parametrize("fop", LOCK_FOPS)
-async def test_who_is_cancelled_while_it_waits_for_a_lock_leaves_the_queue(fop: str) -> None:
+async def test_cancelled_lock_waiter_leaves_the_queue(fop: str) -> None:
     async with mirror() as bench:
         fd = await bench.create("f")
         await lock_everywhere(bench, fop, OTHER, fd)
@@ -120,7 +120,7 @@ async def test_who_is_cancelled_while_it_waits_for_a_lock_leaves_the_queue(fop: 
         assert [brick.locks.waiting for brick in bench.bricks] == [0, 0]
 
 
-async def test_who_is_cancelled_while_it_waits_on_one_child_gives_back_what_another_has_granted() -> None:
+async def test_cancelled_lock_waiter_releases_partial_grants() -> None:
     async with mirror() as bench:
         fd = await bench.create("f")
         await bench.bricks[1].inodelk(OTHER, "app", Loc(fd.gfid), LockCommand.SET, Flock())
@@ -136,7 +136,7 @@ async def test_who_is_cancelled_while_it_waits_on_one_child_gives_back_what_anot
 
 @pytest.mark.parametrize("fop", LOCK_FOPS)
 @pytest.mark.parametrize("wait", [False, True])
-async def test_a_lock_that_is_granted_after_its_caller_was_cancelled_is_given_back(fop: str, wait: bool) -> None:
+async def test_lock_granted_after_cancellation_is_released(fop: str, wait: bool) -> None:
     async with mirror() as bench:
         fd = await bench.create("f")
         gate = Gate(bench.switches[1], fop)
@@ -151,7 +151,7 @@ async def test_a_lock_that_is_granted_after_its_caller_was_cancelled_is_given_ba
 
 
 @virtual_asyncio
-async def test_who_is_cancelled_in_the_moment_of_the_last_grant_holds_nothing(anyio_backend: str) -> None:
+async def test_cancellation_racing_with_last_grant_leaks_no_lock(anyio_backend: str) -> None:
     async with mirror() as bench:
         fd = await bench.create("f")
         for rounds in range(12):
@@ -172,10 +172,10 @@ async def test_who_is_cancelled_in_the_moment_of_the_last_grant_holds_nothing(an
         assert 0 < rounds < 11, "cancelled at each step until it had ended"
 
 
-# --- locks of changes ------------------------------------------------------------------------------------------------
+# --- transaction locks -----------------------------------------------------------------------------------------------
 
 
-async def test_a_client_that_is_gone_leaves_its_change_the_locks_until_it_has_ended() -> None:
+async def test_transaction_keeps_locks_after_its_client_disconnects() -> None:
     async with mirror() as bench:
         fd = await bench.create("f")
         gate = Gate(bench.switches[1], "writev")
@@ -188,7 +188,7 @@ async def test_a_client_that_is_gone_leaves_its_change_the_locks_until_it_has_en
         assert locks_left(bench) == 0
 
 
-async def test_a_cancelled_change_that_waits_for_a_lock_leaves_the_queue_at_once() -> None:
+async def test_cancelled_write_leaves_lock_queue_immediately() -> None:
     async with mirror() as bench:
         fd = await bench.create("f")
         await lock_first_brick(bench, "mirror", fd.gfid)
@@ -202,7 +202,7 @@ async def test_a_cancelled_change_that_waits_for_a_lock_leaves_the_queue_at_once
         assert bench.marks() == [{}, {}]
 
 
-async def test_a_bug_in_a_child_surfaces_and_leaves_neither_lock_nor_doubt() -> None:
+async def test_child_bug_propagates_releases_locks_and_blames_child() -> None:
     async with mirror() as bench:
         fd = await bench.create("f")
 
@@ -219,8 +219,8 @@ async def test_a_bug_in_a_child_surfaces_and_leaves_neither_lock_nor_doubt() -> 
         assert bench.marks()[0] == {"trusted.afr.b1": (1, 0, 0)}
 
 
-async def test_an_owner_of_one_name_gets_another_before_those_who_wait_for_the_first() -> None:
-    """A rename holds one name and wants a second; whoever waits for the whole directory waits for it."""
+async def test_entry_lock_holder_bypasses_waiter_for_whole_directory() -> None:
+    """A rename holds one name and needs a second. The waiter for the whole directory is blocked by the first."""
     table, directory = LockTable(), Gfid(bytes(range(16)))
     lock, unlock = EntryLockCommand.LOCK, EntryLockCommand.UNLOCK
     renaming, whole = Call(lk_owner=b"renaming"), Call(lk_owner=b"whole")
@@ -237,12 +237,12 @@ async def test_an_owner_of_one_name_gets_another_before_those_who_wait_for_the_f
     await rest
 
 
-# --- locks of healers ------------------------------------------------------------------------------------------------
+# --- heal locks ------------------------------------------------------------------------------------------------------
 
 
 @virtual_asyncio
 @pytest.mark.parametrize("how", ["task", "timeout", "scope"])
-async def test_a_heal_cancelled_while_it_waits_leaves_no_lock(how: str, anyio_backend: str) -> None:
+async def test_heal_cancelled_while_waiting_leaks_no_lock(how: str, anyio_backend: str) -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
         with bench.without(1):
@@ -268,17 +268,17 @@ async def test_a_heal_cancelled_while_it_waits_leaves_no_lock(how: str, anyio_ba
         assert (await afr_of(bench).heal()).clean
 
 
-# --- afrs of one name ------------------------------------------------------------------------------------------------
+# --- lock domain collisions ------------------------------------------------------------------------------------------
 
 
-async def test_an_afr_over_one_of_the_same_name_does_not_start() -> None:
+async def test_nested_mirrors_with_same_name_refuse_to_start() -> None:
     inner = Afr("mirror", [Memory("a"), Memory("b")])
     with pytest.raises(OSError, match="same name"):
         async with Graph(Afr("mirror", [inner, Memory("c")])):
             pass
 
 
-async def test_a_caller_above_may_not_lock_in_the_domain_of_the_afr_itself() -> None:
+async def test_application_cannot_lock_in_afrs_own_domains() -> None:
     async with mirror() as bench:
         for domain in ("mirror", "mirror:self-heal"):
             with pytest.raises(OSError) as caught:

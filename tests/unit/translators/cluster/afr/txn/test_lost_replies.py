@@ -1,4 +1,4 @@
-"""A copy whose answer to a write was lost has the write or not. Neither looks like the work of a person."""
+"""After a lost request or reply, a replica may or may not have the write. Neither is an out-of-band edit."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from volgraph.testing import REPLY_LOST, REQUEST_LOST, Fate
 from volgraph.testing.runtime.loop import BACKENDS, run
 
 
-async def appends(one: Person, fd: Fd) -> None:
+async def append(one: Person, fd: Fd) -> None:
     await one.write(fd, b"appended", 10)
 
 
-async def shortens(one: Person, fd: Fd) -> None:
+async def truncate(one: Person, fd: Fd) -> None:
     await one.afr.ftruncate(one.call, fd, 4)
 
 
-async def sets_the_size(one: Person, fd: Fd) -> None:
+async def setattr_size(one: Person, fd: Fd) -> None:
     await one.afr.setattr(one.call, Loc(fd.gfid), NewAttributes(size=4, mode=0o600))
 
 
@@ -29,9 +29,11 @@ async def sets_the_size(one: Person, fd: Fd) -> None:
 @pytest.mark.parametrize("fate", [REPLY_LOST, REQUEST_LOST], ids=str)
 @pytest.mark.parametrize(
     ("change", "edited"),
-    [(appends, False), (appends, True), (shortens, False), (shortens, True), (sets_the_size, False)],
+    [(append, False), (append, True), (truncate, False), (truncate, True), (setattr_size, False)],
 )
-def test_only_what_a_person_wrote_is_kept_beside(backend: str, fate: Fate, change: object, edited: bool) -> None:
+def test_lost_write_creates_conflict_copy_only_after_real_edit(
+    backend: str, fate: Fate, change: object, edited: bool
+) -> None:
     async def scenario() -> None:
         async with stage(2) as (one,):
             fd = await one.make(b"f", b"0123456789")
@@ -47,7 +49,7 @@ def test_only_what_a_person_wrote_is_kept_beside(backend: str, fate: Fate, chang
             one.connections[1].come_up()
             assert (await one.afr.heal()).clean
             assert one.alike
-            kept = [name for name in one.bricks[0].store.image() if name.startswith("/f.conflict-b1")]
-            assert len(kept) == edited
+            conflict_copies = [name for name in one.bricks[0].store.image() if name.startswith("/f.conflict-b1")]
+            assert len(conflict_copies) == edited
 
     run(scenario, 0, backend)

@@ -1,4 +1,4 @@
-"""Healing names: what lives on under another name is moved with all it holds; what nobody was told is decided."""
+"""Entry heal: a renamed object is moved with its contents, and unknown outcomes are resolved."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from volgraph.graph.xdata import OUT_OF_BAND
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
-async def all_healed(bench: Bench) -> None:
+async def heal_all(bench: Bench) -> None:
     for switch in bench.switches:
         switch.refuse = lambda name, args: None
     bench.all_on()
@@ -23,7 +23,7 @@ async def all_healed(bench: Bench) -> None:
 
 
 async def only_the_last_copy_has(bench: Bench, path: str, content: bytes) -> None:
-    """Two changes of a file, each of which misses another copy: only b2 has both."""
+    """Write twice, without b1 and then without b0, so that only b2 has both writes."""
     await bench.write(path, b"first")
     fd = await bench.open(path)
     for missing, data in ((1, b"A"), (0, b"B")):
@@ -33,20 +33,20 @@ async def only_the_last_copy_has(bench: Bench, path: str, content: bytes) -> Non
     assert bench.bricks[2].image()["/" + path].content == content
 
 
-@pytest.mark.parametrize("place", ["n", "d/n"])
-async def test_the_only_good_copy_of_a_file_is_moved_where_it_missed_the_rename(place: str) -> None:
+@pytest.mark.parametrize("target", ["n", "d/n"])
+async def test_heal_of_missed_rename_preserves_only_good_copy(target: str) -> None:
     async with mirror(3) as bench:
         await bench.mkdir("d")
-        await bench.write(place, b"replaced")
+        await bench.write(target, b"replaced")
         await only_the_last_copy_has(bench, "f", b"BArst")
         bench.switches[2].turn(False)
-        await bench.rename("f", place)
+        await bench.rename("f", target)
 
-        await all_healed(bench)
-        assert await bench.read(place) == b"BArst"
+        await heal_all(bench)
+        assert await bench.read(target) == b"BArst"
 
 
-async def test_a_directory_moved_meanwhile_keeps_the_only_good_copy_of_a_file_in_it() -> None:
+async def test_heal_of_directory_move_preserves_only_good_copy_inside() -> None:
     async with mirror(3) as bench:
         for path in ("a", "b", "a/d"):
             await bench.mkdir(path)
@@ -54,11 +54,11 @@ async def test_a_directory_moved_meanwhile_keeps_the_only_good_copy_of_a_file_in
         bench.switches[2].turn(False)
         await bench.rename("a/d", "b/moved")
 
-        await all_healed(bench)
+        await heal_all(bench)
         assert await bench.read("b/moved/f") == b"BArst"
 
 
-async def test_what_was_moved_out_of_a_directory_before_it_was_removed_keeps_its_only_good_copy() -> None:
+async def test_file_moved_out_of_removed_directory_keeps_only_good_copy() -> None:
     async with mirror(3) as bench:
         await bench.mkdir("doomed")
         await only_the_last_copy_has(bench, "doomed/f", b"BArst")
@@ -66,11 +66,11 @@ async def test_what_was_moved_out_of_a_directory_before_it_was_removed_keeps_its
         await bench.rename("doomed/f", "saved")
         await bench.rmdir("doomed")
 
-        await all_healed(bench)
+        await heal_all(bench)
         assert await bench.read("saved") == b"BArst"
 
 
-async def test_names_exchanged_meanwhile_are_exchanged() -> None:
+async def test_heal_swaps_exchanged_entries_without_recreating_inodes() -> None:
     async with mirror() as bench:
         await bench.write("a", b"1")
         await bench.mkdir("b")
@@ -80,24 +80,24 @@ async def test_names_exchanged_meanwhile_are_exchanged() -> None:
             await bench.rename(old, new)
         inodes = {bench.bricks[1].store.inodes[(await bench.find(name)).gfid] for name in ("a", "b", "a/inside")}
 
-        await all_healed(bench)
+        await heal_all(bench)
         assert inodes == {
             bench.bricks[1].store.inodes[(await bench.find(name)).gfid] for name in ("a", "b", "a/inside")
         }
 
 
-async def test_a_name_taken_away_meanwhile_leaves_the_other_names_of_the_file() -> None:
+async def test_heal_of_missed_unlink_keeps_other_hard_links() -> None:
     async with mirror() as bench:
         await bench.write("a", b"x")
         await bench.top.link(bench.call, Loc((await bench.find("a")).gfid), await bench.loc("b"))
         bench.switches[1].turn(False)
         await bench.unlink("a")
 
-        await all_healed(bench)
+        await heal_all(bench)
         assert await bench.names() == ["b"]
 
 
-async def test_a_file_that_a_quorum_deleted_goes_though_the_copy_that_missed_it_blames_a_third() -> None:
+async def test_quorum_unlink_wins_although_stale_replica_blames_a_third() -> None:
     async with mirror(3) as bench:
         await bench.write("f", b"x")
         with bench.without(2):
@@ -105,13 +105,13 @@ async def test_a_file_that_a_quorum_deleted_goes_though_the_copy_that_missed_it_
         bench.switches[1].turn(False)
         await bench.unlink("f")
 
-        await all_healed(bench)
+        await heal_all(bench)
         assert await bench.names() == []
 
 
-async def test_one_name_with_two_objects_keeps_no_other_name_from_being_healed() -> None:
+async def test_gfid_conflict_does_not_block_heal_of_sibling_entries() -> None:
     async with mirror(3) as bench:
-        for content, brick in zip((b"one", b"two"), bench.bricks, strict=False):  # behind the back of the afr
+        for content, brick in zip((b"one", b"two"), bench.bricks, strict=False):  # out of band
             made = await brick.mknod(bench.requesting(), Loc(parent=ROOT_GFID, name=b"n3"), 0o100644, 0, 0)
             await brick.writev(Call(client=OUT_OF_BAND), Fd(made.iatt.gfid, os.O_RDWR), content, 0)
         with bench.without(2):
@@ -124,11 +124,11 @@ async def test_one_name_with_two_objects_keeps_no_other_name_from_being_healed()
         assert set(bench.bricks[2].image()) == {"/", "/n1", "/n2", "/n4", "/n5"}
 
 
-# --- what nobody was told has succeeded ------------------------------------------------------------------------------
+# --- unknown outcomes ------------------------------------------------------------------------------------------------
 
 
-def in_the_dark(bench: Bench, done_on: int, fop: str) -> None:
-    """The next such fop is done on one copy only, and then all connections are lost."""
+def force_unknown_outcome(bench: Bench, done_on: int, fop: str) -> None:
+    """Apply the next such fop on one replica only, and then lose all connections."""
     started: list[str] = []
 
     def lost(number: int, name: str) -> OSError | None:
@@ -143,23 +143,23 @@ def in_the_dark(bench: Bench, done_on: int, fop: str) -> None:
 
 @pytest.mark.parametrize("copies", [2, 3])
 @pytest.mark.parametrize("done_on", [0, 1])
-@pytest.mark.parametrize("what", ["file", "directory"])
+@pytest.mark.parametrize("kind", ["file", "directory"])
 @pytest.mark.parametrize("new", ["new", "there", "d/new"])
-async def test_a_rename_of_unknown_outcome_has_happened_or_not(copies: int, done_on: int, what: str, new: str) -> None:
+async def test_rename_with_unknown_outcome_heals_atomically(copies: int, done_on: int, kind: str, new: str) -> None:
     async with mirror(copies, quorum_type="auto" if copies > 2 else "none") as bench:
         await bench.mkdir("d")
-        if what == "file":
+        if kind == "file":
             await bench.write("old", b"x")
             await bench.write("there", b"replaced")
         else:
             await bench.mkdir("old")
             await bench.mkdir("there")
-        in_the_dark(bench, done_on, "rename")
+        force_unknown_outcome(bench, done_on, "rename")
         moved, replaced = (await bench.find("old")).gfid, (await bench.find("there")).gfid
         with pytest.raises(OSError):
             await bench.rename("old", new)
 
-        await all_healed(bench)
+        await heal_all(bench)
         found: dict[Any, str] = {}
         for path in ("old", "there", "d/new", "new"):
             try:
@@ -171,19 +171,19 @@ async def test_a_rename_of_unknown_outcome_has_happened_or_not(copies: int, done
 
 
 @pytest.mark.parametrize("fop", ["create", "unlink"])
-async def test_a_name_made_or_removed_in_the_dark_is_there_afterwards(fop: str) -> None:
+async def test_entry_exists_after_create_or_unlink_with_unknown_outcome(fop: str) -> None:
     async with mirror(3) as bench:
         await bench.write("f", b"x")
-        in_the_dark(bench, 1, fop)
+        force_unknown_outcome(bench, 1, fop)
         with pytest.raises(OSError):
             await (bench.create("new") if fop == "create" else bench.unlink("f"))
 
-        await all_healed(bench)
+        await heal_all(bench)
         assert await bench.names() == (["f", "new"] if fop == "create" else ["f"])
 
 
-async def test_a_file_that_was_made_and_moved_while_a_copy_was_behind_does_not_keep_its_first_name() -> None:
-    """The record of the name is about an earlier file there, which this copy never had."""
+async def test_temporary_name_reused_while_replica_is_stale_is_not_resurrected() -> None:
+    """The journal entry for the name describes an earlier file, which this replica never had."""
     async with mirror() as bench:
         await bench.write("kept", b"old")
         with bench.without(1):

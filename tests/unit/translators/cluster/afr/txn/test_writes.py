@@ -1,4 +1,4 @@
-"""Writing through afr: every copy has it, or is known to have missed it."""
+"""Writes through afr: each replica either applies a write or is blamed for missing it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from volgraph.graph import NOW_NS, Fd, Loc, NewAttributes, fail
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
-async def test_a_write_reaches_every_copy_and_leaves_no_mark() -> None:
+async def test_write_reaches_every_replica_and_leaves_clean_changelog() -> None:
     async with mirror() as bench:
         await bench.mkdir("d")
         await bench.write("d/f", b"hello")
@@ -24,7 +24,7 @@ async def test_a_write_reaches_every_copy_and_leaves_no_mark() -> None:
         assert bench.marks() == [{}, {}]
 
 
-async def test_a_copy_that_was_down_is_blamed_and_not_read() -> None:
+async def test_replica_offline_during_write_is_blamed_and_not_read() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
         with bench.without(1):
@@ -34,7 +34,7 @@ async def test_a_copy_that_was_down_is_blamed_and_not_read() -> None:
         assert bench.marks() == [{"trusted.afr.b1": (1, 0, 0)}, {}]
 
 
-async def test_a_copy_that_fails_the_fop_is_blamed_by_the_other_and_says_that_it_is_incomplete() -> None:
+async def test_replica_failing_a_write_is_blamed_and_flagged_incomplete() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
         bench.switches[0].refuse = lambda name, args: fail(errno.EIO) if name == "writev" else None
@@ -48,7 +48,7 @@ async def test_a_copy_that_fails_the_fop_is_blamed_by_the_other_and_says_that_it
         assert await bench.read("f") == b"new"
 
 
-async def test_the_same_error_everywhere_blames_nobody() -> None:
+async def test_create_failing_everywhere_with_eexist_records_no_blame() -> None:
     async with mirror() as bench:
         await bench.create("f")
         with pytest.raises(FileExistsError):
@@ -57,7 +57,7 @@ async def test_the_same_error_everywhere_blames_nobody() -> None:
         assert bench.marks() == [{}, {}]
 
 
-async def test_a_new_file_that_a_copy_missed_is_owed_its_contents_and_attributes() -> None:
+async def test_missed_create_records_data_and_metadata_blame() -> None:
     async with mirror() as bench:
         bench.switches[1].turn(False)
         await bench.create("f")
@@ -78,7 +78,7 @@ async def test_below_quorum_nothing_is_written() -> None:
         assert await bench.read("f") == b"old"
 
 
-async def test_mutual_blame_is_reported_and_answered_with_eio() -> None:
+async def test_mutual_blame_is_split_brain_and_reads_fail_with_eio() -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
         gfid = (await bench.find("f")).gfid
@@ -95,7 +95,7 @@ async def test_mutual_blame_is_reported_and_answered_with_eio() -> None:
         assert {brick.image()["/f"].content for brick in bench.bricks} == {b"only on 0", b"and only on 1"}
 
 
-async def test_the_present_time_is_one_time_on_all_copies() -> None:
+async def test_setting_times_to_now_gives_identical_timestamps_on_replicas() -> None:
     async with mirror() as bench:
         await bench.write("f", b"x")
         gfid = (await bench.find("f")).gfid
@@ -105,7 +105,7 @@ async def test_the_present_time_is_one_time_on_all_copies() -> None:
         assert (first.mtime_ns, first.atime_ns) == (second.mtime_ns, second.atime_ns)
 
 
-async def test_create_that_empties_a_file_takes_its_place_among_the_writes() -> None:
+async def test_truncating_create_is_ordered_with_concurrent_writes() -> None:
     async with mirror() as bench:
         await bench.write("f", b"0123456789")
         appending = await bench.open("f", os.O_RDWR | os.O_APPEND)
@@ -125,8 +125,8 @@ async def test_create_that_empties_a_file_takes_its_place_among_the_writes() -> 
         assert bench.marks() == [{}, {}]
 
 
-async def test_create_that_finds_a_file_owes_nobody_its_contents() -> None:
-    """Only for a new one has the copy that failed missed them all: of this one it may be the only good copy."""
+async def test_create_of_existing_file_records_no_data_blame() -> None:
+    """A replica that fails a create lacks the data only if the file is new. Here it is the only good replica."""
     async with mirror() as bench:
         await bench.write("f", b"old")
         with bench.without(0):
@@ -140,7 +140,7 @@ async def test_create_that_finds_a_file_owes_nobody_its_contents() -> None:
         assert (await afr_of(bench).heal()).clean
 
 
-async def test_that_a_stale_copy_lacks_a_name_is_no_answer() -> None:
+async def test_unlink_does_not_trust_stale_replicas_enoent() -> None:
     async with mirror() as bench:
         with bench.without(1):
             await bench.write("f", b"here")
@@ -153,9 +153,9 @@ async def test_that_a_stale_copy_lacks_a_name_is_no_answer() -> None:
         assert await bench.read("f") == b"here"
 
 
-@pytest.mark.parametrize("room", [0, 2])
-async def test_where_too_few_disks_have_room_the_error_is_enospc_and_names_the_full_ones(room: int) -> None:
-    """A disk that is nearly full writes a part, and tells no error."""
+@pytest.mark.parametrize("free_bytes", [0, 2])
+async def test_write_without_quorum_space_raises_enospc_naming_full_replicas(free_bytes: int) -> None:
+    """A nearly full disk returns a short write instead of an error."""
     async with mirror(3) as bench:
         fd = await opened(bench, b"")
         for switch in bench.switches[1:]:
@@ -163,10 +163,10 @@ async def test_where_too_few_disks_have_room_the_error_is_enospc_and_names_the_f
             def nearly_full(fop: Any, *args: Any, switch: Switch = switch) -> Any:
                 if fop.__name__ != "writev":
                     return Switch.relay(switch, fop, *args)
-                if not room:
+                if not free_bytes:
                     raise fail(errno.ENOSPC, "the disk")
                 call, fd, data, *rest = args
-                return Switch.relay(switch, fop, call, fd, data[:room], *rest)
+                return Switch.relay(switch, fop, call, fd, data[:free_bytes], *rest)
 
             switch.relay = nearly_full  # type: ignore[method-assign]
         with pytest.raises(OSError) as caught:

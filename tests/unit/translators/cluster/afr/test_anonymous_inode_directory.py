@@ -1,4 +1,4 @@
-"""The directory that GlusterFS's healer keeps on each brick: no client sees it, and our healer leaves it alone."""
+"""The anonymous-inode directory that GlusterFS's healer keeps on each brick."""
 
 import pytest
 
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 NAME = ".glusterfs-anonymous-inode-5f0c3a52-9a0b-4d7e-8e64-0a1b2c3d4e5f"
 
 
-async def test_it_is_neither_shown_nor_changed_nor_healed(anyio_backend: str) -> None:
+async def test_anonymous_inode_directory_is_hidden_protected_and_not_healed(anyio_backend: str) -> None:
     a, b = (Switch(name, [Memory(f"{name}-brick")]) for name in "ab")
     async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as volume:
         await volume.mkdir("/d")

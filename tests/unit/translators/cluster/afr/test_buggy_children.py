@@ -1,4 +1,4 @@
-"""A translator with a bug stands below a mirror. Its author is told where the bug is, and nothing waits in vain."""
+"""A buggy translator below a mirror: errors identify the bug, and nothing hangs."""
 
 import os
 from types import SimpleNamespace
@@ -17,7 +17,7 @@ from volgraph.translators.cluster.distribute.locks import layout_lock, locked
 
 @attrs.define(eq=False)
 class Buggy(Translator):
-    """Has a bug in the fop `at`: it raises `before` or `after` its child's answer, or has `no return`."""
+    """Has a bug in the fop `at`: it raises `before` or `after` its child's reply, or has `no return`."""
 
     at: str = ""
     how: str = "before"
@@ -32,7 +32,7 @@ class Buggy(Translator):
         return None if how == "no return" else reply
 
 
-class BuggyAtOnce(Buggy):
+class SyncBuggy(Buggy):
     def relay(self, fop, *args):
         if fop.__name__ != self.at:
             return Translator.relay(self, fop, *args)
@@ -41,7 +41,7 @@ class BuggyAtOnce(Buggy):
         raise KeyError("oops")
 
 
-class BuggyInAHelper(Buggy):
+class DelegatingBuggy(Buggy):
     def relay(self, fop, *args):
         return super().relay(fop, *args)
 
@@ -52,14 +52,14 @@ def mirror_over(kind, stores=None, **bug):
 
 
 @pytest.mark.parametrize(
-    ("kind", "how", "said"),
+    ("kind", "how", "message"),
     [
         (Buggy, "no return", "x: lookup of Buggy returned None"),
         (Buggy, "before", "x: relay of Buggy raised KeyError: 'oops'"),
-        (BuggyAtOnce, "before", "x: relay of BuggyAtOnce raised KeyError: 'oops'"),
+        (SyncBuggy, "before", "x: relay of SyncBuggy raised KeyError: 'oops'"),
     ],
 )
-def test_a_bug_in_lookup_is_named_at_once_and_the_disk_is_not_blamed(kind, how, said, caplog):
+def test_lookup_bug_is_reported_immediately_without_accept_hint(kind, how, message, caplog):
     async def main():
         top, disks = mirror_over(kind)
         async with volgraph.open(top) as volume:
@@ -69,16 +69,16 @@ def test_a_bug_in_lookup_is_named_at_once_and_the_disk_is_not_blamed(kind, how, 
         async with volgraph.open(top) as volume:
             assert anyio.current_time() - began < 1
             assert await volume.read_bytes("/f") == b"hello"
-            assert said in top.kept_out["x"]
+            assert message in top.kept_out["x"]
             assert "volgraph accept" not in top.kept_out["x"]
             await anyio.sleep(10)
 
     run(main, seed=0)
-    assert [said in record.getMessage() for record in caplog.records if record.exc_info] == [True]
+    assert [message in record.getMessage() for record in caplog.records if record.exc_info] == [True]
 
 
 @pytest.mark.parametrize("at", ["lookup", "setxattr", "fsyncdir"])
-def test_a_new_mirror_names_the_bug_that_keeps_it_from_starting(at, caplog):
+def test_new_mirror_startup_error_names_the_buggy_translator(at, caplog):
     async def main():
         began = anyio.current_time()
         with pytest.raises(OSError, match="x: relay of Buggy raised KeyError"):
@@ -89,9 +89,9 @@ def test_a_new_mirror_names_the_bug_that_keeps_it_from_starting(at, caplog):
     run(main, seed=0)
 
 
-@pytest.mark.parametrize("kind", [Buggy, BuggyAtOnce, BuggyInAHelper])
+@pytest.mark.parametrize("kind", [Buggy, SyncBuggy, DelegatingBuggy])
 @pytest.mark.parametrize("at", ["finodelk", "entrylk"])
-def test_the_next_change_works_after_a_lock_call_has_ended_in_a_bug(kind, at):
+def test_bug_in_transaction_lock_call_does_not_block_next_change(kind, at):
     async def change(volume, name):
         async with await volume.open("/f", "r+") as file:
             await file.write(name.encode())
@@ -117,7 +117,7 @@ def test_the_next_change_works_after_a_lock_call_has_ended_in_a_bug(kind, at):
 
 
 @pytest.mark.parametrize("at", ["inodelk", "lk"])
-def test_a_callers_lock_that_ends_in_a_bug_is_held_on_no_copy(at):
+def test_application_lock_hitting_bug_is_released_on_all_replicas(at):
     async def main():
         top, disks = mirror_over(Buggy, how="after")
         call, node = Call(lk_owner=b"owner"), top.children[0]
@@ -134,7 +134,7 @@ def test_a_callers_lock_that_ends_in_a_bug_is_held_on_no_copy(at):
     run(main, seed=0)
 
 
-def test_an_unlock_that_ends_in_a_bug_still_reaches_the_disk():
+def test_unlock_hitting_bug_still_reaches_the_brick():
     async def main():
         disk, call = Memory("a"), Call(lk_owner=b"owner")
         node = Buggy("x", [disk])
@@ -148,7 +148,7 @@ def test_an_unlock_that_ends_in_a_bug_still_reaches_the_disk():
     run(main, seed=0)
 
 
-def test_distribute_gives_back_the_other_locks_too():
+def test_distribute_releases_other_locks_when_one_hits_bug():
     async def main():
         top, disks = mirror_over(Buggy)
         async with volgraph.open(top):

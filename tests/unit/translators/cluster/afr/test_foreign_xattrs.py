@@ -1,4 +1,4 @@
-"""Attributes that neither the user nor this mirror keeps on an object: when they are copied, and when they differ."""
+"""Xattrs of other translators and other mirrors: when a heal copies them, and when they may differ."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-ZEROS, COUNTED = bytes(12), bytes(11) + b"\1"
+ZEROS, NONZERO = bytes(12), bytes(11) + b"\1"
 
 
 @pytest.mark.parametrize("key", [SIZE_KEY, LINKTO_KEY])
-async def test_a_new_disk_gets_what_translators_above_keep_on_a_file(key: str) -> None:
-    """Without its size, a file that is cut into blocks would end after the first one."""
+async def test_resync_copies_xattrs_of_parent_translators(key: str) -> None:
+    """Without its size xattr, a sharded file would end after the first block."""
     stores = await used(3)
     async with mirror_of_stores(stores) as bench:
         loc = await bench.find("d/f")
@@ -36,16 +36,16 @@ async def test_a_new_disk_gets_what_translators_above_keep_on_a_file(key: str) -
     ("key", "value"),
     [
         ("trusted.afr.gone", ZEROS),
-        ("trusted.afr.gone", COUNTED),
+        ("trusted.afr.gone", NONZERO),
         (SIZE_KEY, b"value"),
         ("trusted.bit-rot.version", b"1"),
     ],
 )
-async def test_what_only_some_copies_note_is_no_conflict(key: str, value: bytes) -> None:
-    """`gone` was a copy once, and was forgotten. A disk that came later has no record of it."""
+async def test_internal_xattr_on_only_some_replicas_is_no_conflict(key: str, value: bytes) -> None:
+    """`gone` is a forgotten replica. A disk that was added later has no counter for it."""
     async with mirror_of_stores(await used(3)) as bench:
-        places: list[Loc] = [ROOT_LOC, await bench.find("d"), await bench.find("d/f")]
-        for loc in places:
+        locs: list[Loc] = [ROOT_LOC, await bench.find("d"), await bench.find("d/f")]
+        for loc in locs:
             for brick in bench.bricks[:2]:
                 await brick.setxattr(Call(), loc, {key: value})
         for _ in range(2):
@@ -54,17 +54,17 @@ async def test_what_only_some_copies_note_is_no_conflict(key: str, value: bytes)
         assert not report.healed, "the copies are equal now"
 
 
-async def test_marks_of_a_mirror_above_are_not_lost_where_a_copy_lacks_them() -> None:
+async def test_heal_copies_outer_mirrors_counters_to_replica_lacking_them() -> None:
     async with mirror_of_stores(await used(2)) as bench:
         loc = await bench.find("d/f")
-        await bench.bricks[1].xattrop(Call(), loc, XattropKind.ADD_ARRAY, {"trusted.afr.above": COUNTED})
+        await bench.bricks[1].xattrop(Call(), loc, XattropKind.ADD_ARRAY, {"trusted.afr.above": NONZERO})
         assert (await afr_of(bench).heal(full=True)).clean
         for brick in bench.bricks:
-            assert (await brick.getxattr(Call(), loc, "trusted.afr.above")).values == {"trusted.afr.above": COUNTED}
+            assert (await brick.getxattr(Call(), loc, "trusted.afr.above")).values == {"trusted.afr.above": NONZERO}
 
 
 @pytest.mark.parametrize("on_sink", [{}, superblock.encode("above", predecessors=[])], ids=["new disk", "old value"])
-async def test_a_single_tombstone_or_predecessor_of_a_mirror_above_is_healed(on_sink: dict[str, bytes]) -> None:
+async def test_outer_mirrors_single_tombstone_or_predecessor_is_healed(on_sink: dict[str, bytes]) -> None:
     keys = Keys.of("inner", ("trusted.afr.a", "trusted.afr.b"), "trusted.afr.dirty")
     on_source = superblock.encode("above", tombstones={b"t" * 8: 7}, predecessors=[b"p" * 16])
 

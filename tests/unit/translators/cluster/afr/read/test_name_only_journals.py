@@ -1,4 +1,4 @@
-"""Bricks of GlusterFS list the names that a copy has missed, but not which copy it was."""
+"""GlusterFS bricks list the entries that a replica missed, but not which replica missed them."""
 
 from typing import Any
 
@@ -17,18 +17,18 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 @attrs.define(eq=False)
 class NamesOnly(Switch):
-    """A brick that tells of its record only the names."""
+    """A brick that reports only the entry names in its journal."""
 
     def relay(self, fop: Any, call: Any, *args: Any, **more: Any) -> Any:
-        answer = super().relay(fop, call, *args, **more)
+        reply = super().relay(fop, call, *args, **more)
         if fop.__name__ == "getxattr" and args[1] == MISSED_KEY:
-            names = sorted({entry.name for entry in unpack(answer.value.values[MISSED_KEY]) if entry.name})
+            names = sorted({entry.name for entry in unpack(reply.value.values[MISSED_KEY]) if entry.name})
             return ReadyReply(Xattrs({MISSED_KEY: pack(MissedChange(name, ALL_REPLICAS, UNKNOWN) for name in names)}))
-        return answer
+        return reply
 
 
-async def test_three_copies_are_healed_by_such_lists(anyio_backend: str) -> None:
-    """Two good copies list the same names. That must not make all three count as outdated: nothing would be healed."""
+async def test_three_replicas_heal_from_journals_with_names_only(anyio_backend: str) -> None:
+    """Two good replicas list the same names. If that made all three count as outdated, nothing would be healed."""
     a, b, c = (NamesOnly(name, [Memory(f"{name}-brick")]) for name in "abc")
     async with volgraph.open(Afr("mirror", [a, b, c], self_heal_daemon=False)) as volume:
         for name in ("moved", "removed", "kept"):
