@@ -1,4 +1,4 @@
-"""Volumes of GlusterFS 10 compare by SHA-256, all other bricks by MD5: equal bytes are equal all the same."""
+"""GlusterFS 10 volumes checksum with SHA-256 and all other bricks with MD5. Equal contents still compare equal."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from volgraph.translators import Afr, Memory
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
-@pytest.mark.parametrize("fips", [[], ["b"], ["a", "b"]], ids=["no copy", "one copy", "both"])
-async def test_only_copies_that_differ_are_in_conflict(fips: list[str]) -> None:
+@pytest.mark.parametrize("fips", [[], ["b"], ["a", "b"]], ids=["no replica", "one replica", "both"])
+async def test_scrub_with_mixed_checksum_algorithms_reports_only_real_differences(fips: list[str]) -> None:
     disks = [Memory(name) for name in "ab"]
-    copies = [Fips(f"fips-{disk.name}", [disk]) if disk.name in fips else disk for disk in disks]
-    async with volgraph.open(Afr("mirror", copies)) as vol:
+    replicas = [Fips(f"fips-{disk.name}", [disk]) if disk.name in fips else disk for disk in disks]
+    async with volgraph.open(Afr("mirror", replicas)) as vol:
         for name in ("same", "edited"):
             await vol.write_bytes(f"/{name}", b"the same bytes" * 20_000)
-        there = (await disks[0].lookup(Call(), Loc(parent=ROOT_GFID, name=b"edited"))).iatt.gfid
-        await disks[0].writev(Call(), Fd(there), b"THE", 140_000)
+        gfid = (await disks[0].lookup(Call(), Loc(parent=ROOT_GFID, name=b"edited"))).iatt.gfid
+        await disks[0].writev(Call(), Fd(gfid), b"THE", 140_000)
         report = await vol.heal(verify=True)
 
         assert [item.path for item in report.split_brain] == [b"/edited"]

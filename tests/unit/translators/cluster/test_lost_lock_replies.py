@@ -54,7 +54,7 @@ async def take_every_kind_of_lock(bench: Bench) -> list[int | None]:
 
 
 @pytest.mark.parametrize("shared", [False, True])
-def test_a_unify_releases_a_lock_whose_reply_is_lost(shared: bool) -> None:
+def test_unify_releases_lock_whose_reply_is_lost(shared: bool) -> None:
     async def scenario(plan: Plan) -> None:
         with anyio.fail_after(600):  # virtual time
             async with unified(disks=Disks.blank(2), plan=plan) as bench:
@@ -68,7 +68,7 @@ def test_a_unify_releases_a_lock_whose_reply_is_lost(shared: bool) -> None:
     assert lose_each_reply(scenario, shared) > 20
 
 
-def test_a_distribute_releases_a_lock_whose_reply_is_lost() -> None:
+def test_distribute_releases_lock_whose_reply_is_lost() -> None:
     async def scenario(plan: Plan) -> None:
         async with distributed(2, plan=plan) as bench:
             await error_of(bench.mkdir("d"))

@@ -1,5 +1,4 @@
-"""Files are where GlusterFS's clients look for them: on the child that their name is hashed to, or behind a link
-file."""
+"""Files are stored where GlusterFS clients expect them: on the hashed child, or behind a link file."""
 
 import errno
 import stat
@@ -38,7 +37,7 @@ from volgraph.translators.storage.memory import MemoryStore
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
-async def test_a_file_goes_where_its_name_is_hashed_to() -> None:
+async def test_new_file_is_placed_on_hashed_child() -> None:
     async with distributed() as bench:
         for child in range(3):
             for name, _ in zip(await bench.names_for(child), range(5), strict=False):
@@ -47,7 +46,7 @@ async def test_a_file_goes_where_its_name_is_hashed_to() -> None:
         assert not breaches(bench.disks)
 
 
-async def test_renames_and_hard_links_leave_link_files_as_glusterfs_does() -> None:
+async def test_rename_and_link_create_link_files_like_glusterfs() -> None:
     async with distributed() as bench:
         on0, on1, on2 = [await bench.names_for(child) for child in range(3)]
         r1, r4, r0 = next(on0), next(on1), next(on2)
@@ -69,7 +68,7 @@ async def test_renames_and_hard_links_leave_link_files_as_glusterfs_does() -> No
         assert not breaches(bench.disks)
 
 
-async def test_a_file_without_its_link_file_is_found_and_gets_a_new_one() -> None:
+async def test_lookup_finds_file_and_recreates_missing_link_file() -> None:
     async with distributed() as bench:
         old, new = next(await bench.names_for(0)), next(await bench.names_for(1))
         await bench.write(old, b"text")
@@ -82,7 +81,7 @@ async def test_a_file_without_its_link_file_is_found_and_gets_a_new_one() -> Non
         assert list(await bench.entries()) == [new]
 
 
-async def test_a_link_file_that_leads_nowhere_is_in_nobodys_way() -> None:
+async def test_stale_link_file_is_hidden_and_does_not_block_create() -> None:
     async with distributed() as bench:
         old, new = next(await bench.names_for(0)), next(await bench.names_for(1))
         await bench.mkdir("d")
@@ -98,7 +97,7 @@ async def test_a_link_file_that_leads_nowhere_is_in_nobodys_way() -> None:
         assert not breaches(bench.disks)
 
 
-async def test_a_directory_with_link_files_that_lead_nowhere_can_be_removed() -> None:
+async def test_rmdir_removes_directory_holding_only_stale_link_files() -> None:
     async with distributed() as bench:
         directory = await bench.mkdir("d")
         old, new = next(await bench.names_for(0, "d")), next(await bench.names_for(1, "d"))
@@ -113,7 +112,7 @@ async def test_a_directory_with_link_files_that_lead_nowhere_can_be_removed() ->
         assert not breaches(bench.disks)
 
 
-async def test_a_directory_is_on_all_children_with_one_copy_that_counts() -> None:
+async def test_directory_changes_reach_all_children() -> None:
     async with distributed() as bench:
         await bench.mkdir("d")
         await bench.mkdir("d/e", 0o700)
@@ -128,7 +127,7 @@ async def test_a_directory_is_on_all_children_with_one_copy_that_counts() -> Non
         assert not breaches(bench.disks)
 
 
-async def test_a_name_is_made_once_though_a_link_file_is_missing() -> None:
+async def test_exclusive_create_fails_with_eexist_despite_missing_link_file() -> None:
     async with distributed() as bench:
         old, new = next(await bench.names_for(0)), next(await bench.names_for(1))
         await bench.write(old, b"text")
@@ -141,7 +140,7 @@ async def test_a_name_is_made_once_though_a_link_file_is_missing() -> None:
         assert bench.on(new) == {0: "file", 1: "link"}
 
 
-async def test_a_name_that_was_just_found_free_is_made_without_asking_all_children_again() -> None:
+async def test_create_after_negative_lookup_contacts_only_hashed_child() -> None:
     async with distributed() as bench:
         one, two = next(await bench.names_for(0)), next(await bench.names_for(1))
         assert await error_of(bench.find(one)) == errno.ENOENT
@@ -150,13 +149,13 @@ async def test_a_name_that_was_just_found_free_is_made_without_asking_all_childr
         assert {child for child, _ in bench.plan.seen} == {"c0"}
 
         assert await error_of(bench.find(two)) == errno.ENOENT
-        await bench.rename(one, two)  # another client, as far as this name is concerned
+        await bench.rename(one, two)  # takes the name, as another client might
         assert await error_of(bench.create(two)) == errno.EEXIST
         assert not breaches(bench.disks)
 
 
-async def test_a_file_on_a_child_that_is_not_in_the_spec_is_no_free_name() -> None:
-    """Other clients know a new child before this one."""
+async def test_link_file_pointing_to_unknown_child_gives_eio() -> None:
+    """Other clients may learn of a new child before this one does."""
     async with distributed() as bench:
         old, new = next(await bench.names_for(0)), next(await bench.names_for(1))
         await bench.write(old, b"text")
@@ -171,7 +170,7 @@ async def test_a_file_on_a_child_that_is_not_in_the_spec_is_no_free_name() -> No
         assert bench.on(new) == {1: "link"}
 
 
-async def test_what_the_distribute_keeps_for_itself_is_hidden() -> None:
+async def test_layout_xattrs_are_hidden_and_protected() -> None:
     async with distributed() as bench:
         loc = Loc(await bench.mkdir("d"))
         for key in ("trusted.glusterfs.dht", "trusted.glusterfs.dht.mds"):
@@ -180,26 +179,26 @@ async def test_what_the_distribute_keeps_for_itself_is_hidden() -> None:
         assert (await bench.top.getxattr(bench.call, loc, None)).values == {}
 
 
-async def test_a_path_is_looked_up_by_the_child_that_its_last_name_belongs_to() -> None:
+async def test_path_lookup_contacts_only_last_components_hashed_child() -> None:
     async with distributed() as bench:
         outer = await bench.mkdir("d")
         inner = await bench.mkdir("d/e")
         name = next(await bench.names_for(1, "d/e"))
         await bench.write(f"d/e/{name}", b"text")
-        way = [Loc(outer, ROOT_GFID, b"d"), Loc(inner, outer, b"e"), Loc(parent=inner, name=name.encode())]
+        hint = [Loc(outer, ROOT_GFID, b"d"), Loc(inner, outer, b"e"), Loc(parent=inner, name=name.encode())]
 
         bench.plan.seen.clear()
-        assert (await lookup_path(bench.top, bench.call, way)).iatt.size == 4
+        assert (await lookup_path(bench.top, bench.call, hint)).iatt.size == 4
         assert {child for child, _ in bench.plan.seen} == {"c1"}
-        assert (await lookup_path(bench.top, bench.call, way[:2])).iatt.gfid == inner
-        assert await error_of(lookup_path(bench.top, bench.call, [*way[:2], Loc(parent=inner, name=b"no")])) == (
+        assert (await lookup_path(bench.top, bench.call, hint[:2])).iatt.gfid == inner
+        assert await error_of(lookup_path(bench.top, bench.call, [*hint[:2], Loc(parent=inner, name=b"no")])) == (
             errno.ENOENT
         )
         await bench.rename("d/e", "moved")
-        assert await error_of(lookup_path(bench.top, bench.call, way)) == errno.ESTALE
+        assert await error_of(lookup_path(bench.top, bench.call, hint)) == errno.ESTALE
 
 
-async def test_a_file_behind_a_link_file_is_looked_up_once_to_be_removed() -> None:
+async def test_unlink_behind_link_file_looks_up_each_child_once() -> None:
     async with distributed() as bench:
         old, new = next(await bench.names_for(0)), next(await bench.names_for(1))
         await bench.write(old, b"")
@@ -212,7 +211,7 @@ async def test_a_file_behind_a_link_file_is_looked_up_once_to_be_removed() -> No
         assert bench.on(new) == {}
 
 
-async def test_a_file_that_was_just_found_is_looked_for_only_on_the_other_children_to_be_removed() -> None:
+async def test_unlink_after_lookup_skips_lookup_on_data_child() -> None:
     async with distributed() as bench:
         name = next(await bench.names_for(1))
         await bench.write(name, b"")
@@ -224,26 +223,28 @@ async def test_a_file_that_was_just_found_is_looked_for_only_on_the_other_childr
         assert await error_of(bench.top.unlink(bench.call, loc)) == errno.ENOENT
 
 
-@pytest.mark.parametrize("since", ["a file of another child", "a directory"])
-async def test_an_unlink_acts_on_what_has_the_name_now(since: str) -> None:
+@pytest.mark.parametrize("replacement", ["a file of another child", "a directory"])
+async def test_unlink_acts_on_current_entry_not_cached_one(replacement: str) -> None:
     async with distributed() as bench, distributed(disks=bench.disks) as other:
         name, elsewhere = next(await bench.names_for(1)), next(await bench.names_for(0))
         await bench.write(name, b"seen")
         loc = Loc((await bench.find(name)).gfid, ROOT_GFID, name.encode())
         await other.rename(name, "moved")
-        if since == "a directory":
+        if replacement == "a directory":
             await other.mkdir(name)
         else:
             await other.write(elsewhere, b"")
             await other.rename(elsewhere, name)
 
-        assert await error_of(bench.top.unlink(bench.call, loc)) == (errno.EISDIR if since == "a directory" else None)
-        assert await other.tree() == {"moved": b"seen", **({name: None} if since == "a directory" else {})}
+        assert await error_of(bench.top.unlink(bench.call, loc)) == (
+            errno.EISDIR if replacement == "a directory" else None
+        )
+        assert await other.tree() == {"moved": b"seen", **({name: None} if replacement == "a directory" else {})}
         assert not breaches(bench.disks)
 
 
-class Liar(Translator):
-    """Lists one link file without end, and answers marks of an impossible length."""
+class MalformedChild(Translator):
+    """Lists one link file endlessly, and returns malformed layout and MDS xattrs."""
 
     async def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Entries:
         iatt = Iatt(Gfid(b"g" * 16), Stat(st_mode=stat.S_IFREG | 0o1000))
@@ -255,47 +256,49 @@ class Liar(Translator):
         return reply
 
 
-async def test_a_child_that_lies_does_no_harm() -> None:
-    async with Graph(Distribute("dht", [Memory("c0"), Liar("c1", [Memory("m")])])) as graph:
+async def test_malformed_child_replies_cause_no_crash_or_endless_listing() -> None:
+    async with Graph(Distribute("dht", [Memory("c0"), MalformedChild("c1", [Memory("m")])])) as graph:
         call, fd = Call(), Fd(ROOT_GFID, is_dir=True)
         assert (await graph.top.lookup(call, ROOT_LOC)).iatt.is_dir
         await graph.top.opendir(call, ROOT_LOC, fd)
         assert await error_of(graph.top.readdir(call, fd, 4096, 0)) == errno.EIO
 
 
-class NamesAlone(Translator):
-    """As a brick of GlusterFS lists the directories that tell what copies have missed."""
+class NoReaddirp(Translator):
+    """Refuses readdirp, as a GlusterFS brick does for its heal index directories."""
 
     async def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Entries:
         raise fail(errno.EINVAL)
 
 
-async def test_a_directory_that_has_names_alone_is_listed() -> None:
+async def test_readdir_works_on_child_that_refuses_readdirp() -> None:
     memory = Memory("m")
-    async with Graph(Distribute("dht", [NamesAlone("c0", [memory])])) as graph:
+    async with Graph(Distribute("dht", [NoReaddirp("c0", [memory])])) as graph:
         call, fd = Call(), Fd(ROOT_GFID, is_dir=True)
         await memory.mkdir(call.with_xdata({"gfid-req": b"d" * 16}), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0)
         await graph.top.opendir(call, ROOT_LOC, fd)
         assert b"d" in {entry.name for entry in (await graph.top.readdir(call, fd, 4096, 0)).entries}
 
 
-async def test_a_listing_of_bricks_that_keep_to_its_size_has_all_names() -> None:
+async def test_listing_is_complete_when_bricks_honor_page_size() -> None:
     bricks = [ExactPages(f"c{number}", [Memory(f"m{number}")]) for number in range(2)]
     async with Graph(Distribute("dht", bricks)) as graph:
         top, names, listed = graph.top, {b"n%d" % number for number in range(300)}, list[Entry]()
         for name in names:
-            making = Call(xdata={"gfid-req": name.ljust(16, b".")})
-            await top.mknod(making, Loc(parent=ROOT_GFID, name=name), stat.S_IFREG | 0o600, 0, 0)
+            create_call = Call(xdata={"gfid-req": name.ljust(16, b".")})
+            await top.mknod(create_call, Loc(parent=ROOT_GFID, name=name), stat.S_IFREG | 0o600, 0, 0)
         await top.opendir(Call(), ROOT_LOC, fd := Fd(ROOT_GFID, is_dir=True))
         while page := (await top.readdirp(Call(), fd, 4096, listed[-1].offset if listed else 0)).entries:
             listed += page
         assert sorted(entry.name for entry in listed) == sorted(names)
 
 
-@pytest.mark.parametrize(("page_bytes", "as_told"), [(4096, [3, 3, 3, 3]), (30, [3, 5, 5, 5])])
-async def test_each_part_of_a_listing_tells_the_attributes_of_now(page_bytes: int, as_told: list[int]) -> None:
-    """Also of a file that is not where its name is hashed to: it is met early and told last. Names that have room in
-    one page are told together, of however many children."""
+@pytest.mark.parametrize(("page_bytes", "expected"), [(4096, [3, 3, 3, 3]), (30, [3, 5, 5, 5])])
+async def test_each_listing_page_returns_current_attributes(page_bytes: int, expected: list[int]) -> None:
+    """This includes a file that is not on its hashed child, which is read early and returned last.
+
+    Entries that fit into one page are returned together, from any number of children.
+    """
     async with distributed() as bench:
         on0, on1, on2 = [await bench.names_for(child) for child in range(3)]
         names, old, moved = [next(on0), next(on1), next(on2)], next(on0), next(on1)
@@ -308,10 +311,10 @@ async def test_each_part_of_a_listing_tells_the_attributes_of_now(page_bytes: in
             offset = page[-1].offset
             for name in (*names, moved):
                 await bench.write(name, b"newer")
-        assert sizes == as_told
+        assert sizes == expected
 
 
-async def test_a_child_that_goes_during_a_listing_is_missed_after_the_names_of_the_others() -> None:
+async def test_child_lost_during_listing_gives_enotconn_after_other_entries() -> None:
     async with distributed() as bench:
         on0, on1 = [next(await bench.names_for(child)) for child in range(2)]
         for name in (on0, on1):
@@ -323,26 +326,26 @@ async def test_a_child_that_goes_during_a_listing_is_missed_after_the_names_of_t
         assert await error_of(bench.top.readdirp(bench.call, fd, 4096, first.offset)) == errno.ENOTCONN
 
 
-async def test_an_open_directory_is_no_file() -> None:
+async def test_file_io_on_directory_fd_fails_with_eisdir() -> None:
     async with distributed() as bench:
         fd = await bench.opened_directory()
         assert await error_of(bench.top.ftruncate(bench.call, fd, 0)) == errno.EISDIR
         assert await error_of(bench.top.readv(bench.call, fd, 1, 0)) == errno.EISDIR
 
 
-async def test_space_is_summed() -> None:
+async def test_statfs_sums_blocks_of_all_children() -> None:
     async with distributed() as bench:
         spaces = [(await gate.statfs(bench.call, ROOT_LOC)).blocks for gate in bench.gates]
         assert (await bench.top.statfs(bench.call, ROOT_LOC)).blocks == sum(spaces)
 
 
-async def test_other_patterns_of_temporary_names_are_hashed_as_told() -> None:
+async def test_custom_temporary_name_patterns_control_hashing() -> None:
     async with distributed(rsync_names="none", extra_names=r"^(.+)~$") as bench:
         assert bench.top.dht.hash_of(b"a.txt~") == bench.top.dht.hash_of(b"a.txt")
         assert bench.top.dht.hash_of(b".a.txt.Xy12zz") != bench.top.dht.hash_of(b"a.txt")
 
 
-async def test_a_child_that_is_to_leave_gets_no_files_in_new_directories() -> None:
+async def test_decommissioned_child_gets_no_files_in_new_directories() -> None:
     async with distributed(leaving="c1") as bench:
         await bench.mkdir("d")
         for number in range(20):
@@ -350,14 +353,14 @@ async def test_a_child_that_is_to_leave_gets_no_files_in_new_directories() -> No
         assert {child for number in range(20) for child in bench.on(f"d/{number}")} == {0, 2}
 
 
-async def test_an_only_child_answers_itself() -> None:
+async def test_single_child_is_passed_through_without_layout() -> None:
     async with distributed(1) as bench:
         assert bench.top.readv == bench.gates[0].readv
         await bench.write("f", b"text")
         assert "trusted.glusterfs.dht" not in bench.disks[0].root.xattrs
 
 
-async def test_an_open_file_outlives_its_name() -> None:
+async def test_unlinked_open_file_stays_readable_and_writable() -> None:
     async with distributed() as bench:
         fd = await bench.create("f")
         await bench.unlink("f")
@@ -367,7 +370,7 @@ async def test_an_open_file_outlives_its_name() -> None:
         assert bytes((await bench.top.readv(bench.call, fd, 9, 0)).data) == b"te"
 
 
-async def test_new_files_keep_away_from_a_child_that_is_nearly_full() -> None:
+async def test_new_files_avoid_nearly_full_child() -> None:
     disks = [MemoryStore(), MemoryStore(), MemoryStore()]
     gates = [
         Gate(f"c{number}", (Memory(f"m{number}", store=store, size_limit=1 << 20),))
@@ -395,7 +398,7 @@ async def test_new_files_keep_away_from_a_child_that_is_nearly_full() -> None:
 
 
 @pytest.mark.both_loops
-async def test_no_unlock_is_left_to_send_when_a_change_is_answered() -> None:
+async def test_entry_operation_sends_all_unlocks_before_returning() -> None:
     """The caller may stop its event loop then, and wait for another client that needs the locks."""
     async with distributed() as bench:
         old, new = next(await bench.names_for(0)), next(await bench.names_for(1))

@@ -1,4 +1,4 @@
-"""Which child a name belongs to: hashes, layouts and link files, as pure functions."""
+"""Placement as pure functions: hashes, layouts and link files."""
 
 import re
 import stat
@@ -40,7 +40,7 @@ HASHED = {
     "日本": 0xB00C9DFC,
     "n" * 255: 0xD7770F82,
 }
-"""As GlusterFS hashes them."""
+"""The hashes that GlusterFS computes."""
 
 TEMPORARY = {
     ".readme2.txt.Xy12zz": "readme2.txt",
@@ -55,26 +55,26 @@ CHILDREN = [Memory("b0"), Memory("b1"), Memory("b2")]
 
 
 @pytest.mark.parametrize("name", HASHED)
-def test_names_are_hashed_as_by_glusterfs(name: str) -> None:
+def test_name_hash_matches_glusterfs(name: str) -> None:
     assert hash_of(name.encode()) == HASHED[name]
 
 
 @given(st.binary(max_size=255))
-def test_every_name_has_a_hash_of_32_bits(name: bytes) -> None:
+def test_name_hash_fits_in_32_bits(name: bytes) -> None:
     assert 0 <= hash_of(name) < HASHES
 
 
 @given(st.lists(st.binary(min_size=1, max_size=255)))
-def test_many_names_are_hashed_as_one_is(names: list[bytes]) -> None:
+def test_batch_hashing_matches_single_name_hashing(names: list[bytes]) -> None:
     assert hashes_of(names) == {name: hash_of(name) for name in names}
 
 
 @pytest.mark.parametrize("name", TEMPORARY)
-def test_temporary_names_of_rsync_are_hashed_as_the_later_name(name: str) -> None:
+def test_rsync_temporary_name_hashes_like_final_name(name: str) -> None:
     assert hashed_part(name.encode(), re.compile(RSYNC_NAMES.encode())) == TEMPORARY[name].encode()
 
 
-def test_three_children_share_the_hashes_as_with_glusterfs() -> None:
+def test_layout_of_three_equal_children_matches_glusterfs() -> None:
     b0, b1, b2 = CHILDREN
     layout = new_layout(dict.fromkeys(CHILDREN, 5), 1, 1)
 
@@ -86,7 +86,7 @@ def test_three_children_share_the_hashes_as_with_glusterfs() -> None:
     assert [child_for(layout, HASHED[name]) for name in ("hello1", "hello", "exactly-16-bytes")] == [b1, b2, b0]
 
 
-def test_larger_children_get_more_hashes_as_with_glusterfs() -> None:
+def test_layout_is_weighted_by_child_size_like_glusterfs() -> None:
     b0, b1, b2 = CHILDREN
 
     assert new_layout({b0: 100, b1: 200, b2: 300}, 1) == {
@@ -98,7 +98,7 @@ def test_larger_children_get_more_hashes_as_with_glusterfs() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 7, 128])
-def test_a_new_layout_has_no_gap(count: int) -> None:
+def test_new_layout_covers_whole_hash_range(count: int) -> None:
     children = [Memory(f"b{number}") for number in range(count)]
     for turn in (0, count - 1):
         layout = new_layout(dict.fromkeys(children, 7), turn)
@@ -107,7 +107,7 @@ def test_a_new_layout_has_no_gap(count: int) -> None:
         assert {child: Range.unpack(part.pack()) for child, part in layout.items()} == layout
 
 
-def test_gaps_and_overlaps_are_noticed() -> None:
+def test_layout_with_gap_or_overlap_is_incomplete() -> None:
     b0, b1, _ = CHILDREN
     last = HASHES - 1
 
@@ -118,14 +118,14 @@ def test_gaps_and_overlaps_are_noticed() -> None:
     assert is_complete({b0: Range(10, last), b1: Range(0, 9)})
 
 
-def test_what_is_no_range_gives_no_files_to_a_child() -> None:
+def test_empty_or_malformed_range_unpacks_to_none() -> None:
     assert Range.unpack(NO_RANGE.pack()) is None
     assert Range.unpack(b"short") is None
     assert Range.unpack(None) is None
     assert Range.unpack(b"\xff" * 16) is None
 
 
-def test_a_link_file_is_known_by_its_mode_and_its_xattr() -> None:
+def test_link_file_is_recognized_by_mode_and_xattr() -> None:
     def iatt(mode: int) -> Iatt:
         return Iatt(NULL_GFID, Stat(st_mode=mode))
 

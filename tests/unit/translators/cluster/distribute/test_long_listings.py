@@ -1,4 +1,4 @@
-"""A program that lists a whole directory gets it as one page, for which all children are asked at the same time."""
+"""A client that lists a whole directory gets one large page, read from all children concurrently."""
 
 import errno
 from contextlib import asynccontextmanager
@@ -19,8 +19,8 @@ SIZES = {f"file-{number}": number for number in range(60)}
 
 
 @attrs.define(eq=False)
-class Far(Translator):
-    """Each part of a listing takes a second."""
+class SlowListing(Translator):
+    """A child on which each readdirp takes a second."""
 
     parts: int = 0
     parts_max: int = 1000
@@ -45,9 +45,9 @@ def short_parts(monkeypatch):
 
 
 @asynccontextmanager
-async def filled():
-    """Each file was renamed, so most are not where their names are hashed to."""
-    children = [Far(name, [Memory(f"{name}-disk")]) for name in "abc"]
+async def populated_volume():
+    """Yield a volume whose files were all renamed, so that most are not on their hashed child."""
+    children = [SlowListing(name, [Memory(f"{name}-disk")]) for name in "abc"]
     async with volgraph.open(Distribute("dht", children), seams=testing.simulated(1)) as vol:
         for name, size in SIZES.items():
             await vol.write_bytes(f"/{name}.new", bytes(size))
@@ -57,9 +57,9 @@ async def filled():
         yield vol, children
 
 
-def test_it_takes_as_long_as_the_longest_child_and_looks_no_name_up():
+def test_listing_reads_children_concurrently_without_lookups():
     async def main():
-        async with filled() as (vol, children):
+        async with populated_volume() as (vol, children):
             began = anyio.current_time()
             listed = [(entry.name, entry.stat().st_size) async for entry in vol.scandir("/")]
             assert sorted(listed) == sorted(SIZES.items())
@@ -71,9 +71,9 @@ def test_it_takes_as_long_as_the_longest_child_and_looks_no_name_up():
 
 
 @pytest.mark.parametrize("failing", range(3))
-def test_a_child_that_fails_after_its_first_part_is_an_error(failing):
+def test_child_failure_after_first_page_fails_the_listing(failing):
     async def main():
-        async with filled() as (vol, children):
+        async with populated_volume() as (vol, children):
             children[failing].parts_max = 1
             with pytest.raises(OSError, match="Input/output error"):
                 await vol.listdir("/")
@@ -82,9 +82,9 @@ def test_a_child_that_fails_after_its_first_part_is_an_error(failing):
 
 
 @pytest.mark.parametrize("size", [30, 500, 1100, 1500, 2000, 3000, 4000])
-def test_pages_of_any_size_have_each_name_once_with_the_attributes_of_now(size):
+def test_any_page_size_lists_entries_once_with_current_attributes(size):
     async def main():
-        async with filled() as (vol, _):
+        async with populated_volume() as (vol, _):
             top, listed, sizes = vol.graph.top, [], SIZES
             await top.opendir(Call(), ROOT_LOC, fd := Fd(ROOT_GFID, is_dir=True))
             while page := (await top.readdirp(Call(), fd, size, listed[-1].offset if listed else 0)).entries:
@@ -100,8 +100,8 @@ def test_pages_of_any_size_have_each_name_once_with_the_attributes_of_now(size):
     testing.run(main, seed=0)
 
 
-def test_no_brick_is_asked_for_the_large_page():
+def test_only_multi_child_distribute_advertises_large_readdir_size():
     several = Distribute("dht", [Memory("a"), Memory("b")])
-    assert features_of(Far("above", [several])).readdir_size == readdir.PAGE_BYTES
+    assert features_of(SlowListing("above", [several])).readdir_size == readdir.PAGE_BYTES
     assert features_of(Distribute("one", [Memory("c")])).readdir_size == LISTING_BYTES
     assert features_of(Afr("mirror", [several, Memory("d")])).readdir_size == LISTING_BYTES

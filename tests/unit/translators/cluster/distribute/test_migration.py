@@ -1,4 +1,4 @@
-"""GlusterFS moves a file to another child while clients use it. Each state that a client may meet is set up by hand."""
+"""GlusterFS migrates a file to another child while clients use it. The tests construct each intermediate state."""
 
 import errno
 import os
@@ -16,8 +16,8 @@ from volgraph.translators.cluster.distribute.layout import LINKTO_KEY
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 TEXT = b"the whole text"
-OWN = Call(pid=-3)
-"""The one who moves the file."""
+REBALANCER = Call(pid=-3)
+"""The call of the rebalance process."""
 
 STATES: dict[str, tuple[tuple[int, str, bytes], tuple[int, str, bytes]]] = {
     "1 announced": ((0o644, "", TEXT), (0o1000, "c0", b"")),
@@ -28,42 +28,42 @@ STATES: dict[str, tuple[tuple[int, str, bytes], tuple[int, str, bytes]]] = {
     "6 emptied": ((0o1000, "c1", b""), (0o644, "c0", TEXT)),
     "7 gone": ((0, "", b""), (0o644, "", TEXT)),
 }
-"""Mode, linkto and contents at the old place (c0), and at the new one (c1), where the name is hashed to."""
+"""Mode, linkto and contents on the source (c0) and on the target (c1), which is the hashed child."""
 
 
-async def put(bench: Bench, child: int, name: str, gfid: Gfid, state: tuple[int, str, bytes]) -> None:
-    """Bring the file of one child into a state, as GlusterFS does it: an fd that is open there stays open."""
+async def set_state(bench: Bench, child: int, name: str, gfid: Gfid, state: tuple[int, str, bytes]) -> None:
+    """Put the file on one child into a state, as GlusterFS does. Open fds stay open."""
     brick, loc = bench.gates[child].child, Loc(parent=ROOT_GFID, name=name.encode())
     mode, linkto, text = state
     if not mode:
-        await brick.truncate(OWN, Loc(gfid), 0)
-        await brick.setattr(OWN, Loc(gfid), NewAttributes(mode=0o1000))
-        await brick.unlink(OWN, loc)
+        await brick.truncate(REBALANCER, Loc(gfid), 0)
+        await brick.setattr(REBALANCER, Loc(gfid), NewAttributes(mode=0o1000))
+        await brick.unlink(REBALANCER, loc)
         return
     with suppress(FileExistsError):
-        await brick.mknod(OWN.with_xdata({"gfid-req": gfid}), loc, stat.S_IFREG | 0o600, 0, 0)
-    await brick.truncate(OWN, Loc(gfid), 0)
-    await brick.writev(OWN, Fd(gfid, os.O_RDWR), text, 0)
+        await brick.mknod(REBALANCER.with_xdata({"gfid-req": gfid}), loc, stat.S_IFREG | 0o600, 0, 0)
+    await brick.truncate(REBALANCER, Loc(gfid), 0)
+    await brick.writev(REBALANCER, Fd(gfid, os.O_RDWR), text, 0)
     if linkto:
-        await brick.setxattr(OWN, Loc(gfid), {LINKTO_KEY: f"{linkto}\0".encode()})
+        await brick.setxattr(REBALANCER, Loc(gfid), {LINKTO_KEY: f"{linkto}\0".encode()})
     else:
         with suppress(OSError):
-            await brick.removexattr(OWN, Loc(gfid), LINKTO_KEY)
-    await brick.setattr(OWN, Loc(gfid), NewAttributes(mode=mode))
+            await brick.removexattr(REBALANCER, Loc(gfid), LINKTO_KEY)
+    await brick.setattr(REBALANCER, Loc(gfid), NewAttributes(mode=mode))
 
 
-async def a_file(bench: Bench) -> tuple[str, Gfid]:
-    """A file on c0 whose name is hashed to c1."""
-    name, came = next(await bench.names_for(1)), next(await bench.names_for(0))
-    await bench.write(came, TEXT)
-    await bench.rename(came, name)
+async def create_misplaced_file(bench: Bench) -> tuple[str, Gfid]:
+    """Create a file on c0 whose name hashes to c1."""
+    name, first_name = next(await bench.names_for(1)), next(await bench.names_for(0))
+    await bench.write(first_name, TEXT)
+    await bench.rename(first_name, name)
     return name, (await bench.find(name)).gfid
 
 
 async def move(bench: Bench, name: str, gfid: Gfid, state: str) -> None:
     old, new = STATES[state]
-    await put(bench, 1, name, gfid, new)
-    await put(bench, 0, name, gfid, old)
+    await set_state(bench, 1, name, gfid, new)
+    await set_state(bench, 0, name, gfid, old)
 
 
 def contents(bench: Bench, child: int, name: str) -> bytes | None:
@@ -73,15 +73,15 @@ def contents(bench: Bench, child: int, name: str) -> bytes | None:
 
 @pytest.mark.parametrize("known", [True, False], ids=["known", "unknown"])
 @pytest.mark.parametrize("state", STATES)
-async def test_a_file_looks_the_same_in_each_state(state: str, known: bool) -> None:
+async def test_file_looks_unchanged_in_every_migration_state(state: str, known: bool) -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
-        held = await bench.open(name)
+        name, gfid = await create_misplaced_file(bench)
+        open_fd = await bench.open(name)
         await move(bench, name, gfid, state)
         if not known:
             bench.top.dht.known.clear()
 
-        for fd in (held, Fd(gfid)):
+        for fd in (open_fd, Fd(gfid)):
             reply = await bench.top.readv(bench.call, fd, 99, 0)
             assert (bytes(reply.data), reply.iatt and reply.iatt.mode & 0o7777) == (TEXT, 0o644)
             assert (await bench.top.fstat(bench.call, fd)).iatt.mode & 0o7777 == 0o644
@@ -94,14 +94,14 @@ async def test_a_file_looks_the_same_in_each_state(state: str, known: bool) -> N
 
 
 @pytest.mark.parametrize("state", STATES)
-async def test_what_is_written_is_there_when_the_file_has_moved(state: str) -> None:
+async def test_writes_take_effect_in_every_migration_state(state: str) -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
-        held = await bench.open(name)
+        name, gfid = await create_misplaced_file(bench)
+        open_fd = await bench.open(name)
         await move(bench, name, gfid, state)
 
-        await bench.top.writev(bench.call, held, b"THE", 0)
-        await bench.top.ftruncate(bench.call, held, 9)
+        await bench.top.writev(bench.call, open_fd, b"THE", 0)
+        await bench.top.ftruncate(bench.call, open_fd, 9)
         await bench.top.setxattr(bench.call, Loc(gfid), {"user.colour": b"red"})
         assert await bench.read(name) == b"THE whole"
         copied = state[0] in "45"
@@ -112,9 +112,9 @@ async def test_what_is_written_is_there_when_the_file_has_moved(state: str) -> N
 
 
 @pytest.mark.parametrize(("short", "wanted"), [(0, b"THe whole text"), (1, b"THE WHole text")])
-async def test_the_copy_gets_the_same_bytes_if_one_child_writes_only_a_part(short: int, wanted: bytes) -> None:
+async def test_short_write_leaves_migration_source_and_target_equal(short: int, wanted: bytes) -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
+        name, gfid = await create_misplaced_file(bench)
         await move(bench, name, gfid, "4 being copied")
         gate = bench.gates[short]
         gate.writev = lambda call, fd, data, *rest: gate.child.writev(call, fd, data[:2], *rest)
@@ -123,26 +123,26 @@ async def test_the_copy_gets_the_same_bytes_if_one_child_writes_only_a_part(shor
         assert [contents(bench, child, name) for child in (0, 1)] == [wanted, wanted]
 
 
-@pytest.mark.parametrize("told_by", ["open", "write"])
-async def test_appended_bytes_have_the_same_place_in_a_copy_that_is_not_complete(told_by: str) -> None:
+@pytest.mark.parametrize("flag_on", ["open", "write"])
+async def test_append_lands_at_same_offset_in_incomplete_migration_target(flag_on: str) -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
-        held = await bench.open(name, os.O_RDWR | (os.O_APPEND if told_by == "open" else 0))
-        flags = os.O_APPEND if told_by == "write" else 0
-        await put(bench, 1, name, gfid, (0o1000, "c0", TEXT[:5]))
-        await put(bench, 0, name, gfid, (0o3644, "c1", TEXT))
+        name, gfid = await create_misplaced_file(bench)
+        open_fd = await bench.open(name, os.O_RDWR | (os.O_APPEND if flag_on == "open" else 0))
+        flags = os.O_APPEND if flag_on == "write" else 0
+        await set_state(bench, 1, name, gfid, (0o1000, "c0", TEXT[:5]))
+        await set_state(bench, 0, name, gfid, (0o3644, "c1", TEXT))
 
-        await bench.top.writev(bench.call, held, b"!", 0, flags)
+        await bench.top.writev(bench.call, open_fd, b"!", 0, flags)
         assert contents(bench, 0, name) == TEXT + b"!"
         assert contents(bench, 1, name) == TEXT[:5].ljust(len(TEXT), b"\0") + b"!"
         await move(bench, name, gfid, "7 gone")
-        await bench.top.writev(bench.call, held, b"?", 0, flags)
+        await bench.top.writev(bench.call, open_fd, b"?", 0, flags)
         assert await bench.read(name) == TEXT + b"?"
 
 
-async def test_a_new_mode_does_not_end_the_copying() -> None:
+async def test_chmod_preserves_migration_mode_bits() -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
+        name, gfid = await create_misplaced_file(bench)
         await move(bench, name, gfid, "4 being copied")
 
         await bench.chmod(name, 0o600)
@@ -151,16 +151,16 @@ async def test_a_new_mode_does_not_end_the_copying() -> None:
 
 
 @pytest.mark.parametrize("state", STATES)
-async def test_a_name_is_removed_everywhere(state: str) -> None:
+async def test_unlink_removes_migrating_file_from_all_children(state: str) -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
+        name, gfid = await create_misplaced_file(bench)
         await move(bench, name, gfid, state)
         await bench.unlink(name)
         assert bench.on(name) == {}
         assert await error_of(bench.find(name)) == errno.ENOENT
 
 
-async def test_a_file_that_has_the_mode_of_a_link_file_is_none() -> None:
+async def test_regular_file_with_link_file_mode_stays_regular() -> None:
     async with distributed() as bench:
         for mode in (0o1000, 0o3644, 0o7777):
             name = f"{mode:o}"
@@ -173,16 +173,16 @@ async def test_a_file_that_has_the_mode_of_a_link_file_is_none() -> None:
         assert len(await bench.entries()) == 3
 
 
-# --- the place that a client remembers is outdated -------------------------------------------------------------------
+# --- the client's cached location is stale ---------------------------------------------------------------------------
 
-LEFT = ["6 emptied", "7 gone"]
+MIGRATED = ["6 emptied", "7 gone"]
 WHOLE = Flock(LockType.WRITE, 0, 0, owner=b"ours")
 OTHER = Call(pid=7, lk_owner=b"theirs")
 THEIRS = Flock(LockType.WRITE, 0, 0, owner=b"theirs")
 
 
 async def opened_by_gfid(bench: Bench, gfid: Gfid, flags: int = os.O_RDWR, call: Call | None = None) -> Fd:
-    """As a mount opens a file whose name the kernel knows."""
+    """Open by gfid, as a mount does when the kernel has cached the entry."""
     fd = Fd(gfid, flags)
     await bench.top.open(call or bench.call, Loc(gfid), flags, fd)
     return fd
@@ -193,29 +193,29 @@ async def text_of(bench: Bench, fd: Fd) -> bytes:
 
 
 async def move_back(bench: Bench, name: str, gfid: Gfid, text: bytes) -> None:
-    await put(bench, 0, name, gfid, (0o644, "", text))
-    await put(bench, 1, name, gfid, (0o1000, "c0", b""))
+    await set_state(bench, 0, name, gfid, (0o644, "", text))
+    await set_state(bench, 1, name, gfid, (0o1000, "c0", b""))
 
 
 async def move_away(bench: Bench, name: str, gfid: Gfid) -> None:
-    for state in LEFT:
+    for state in MIGRATED:
         await move(bench, name, gfid, state)
 
 
 @pytest.mark.parametrize("uid", [0, 1000])
 @pytest.mark.parametrize("state", STATES)
-async def test_a_file_is_opened_where_it_is_now(state: str, uid: int) -> None:
+async def test_open_by_gfid_follows_migrated_file(state: str, uid: int) -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
+        name, gfid = await create_misplaced_file(bench)
         await move(bench, name, gfid, state)
         assert await text_of(bench, await opened_by_gfid(bench, gfid, os.O_RDONLY, Call(uid=uid, gid=uid))) == TEXT
 
 
 @pytest.mark.parametrize("fop", ["open", "create"])
 @pytest.mark.parametrize("state", ["4 being copied", "5 complete", "6 emptied", "7 gone"])
-async def test_an_open_empties_the_file_where_it_will_be(state: str, fop: str) -> None:
+async def test_o_trunc_truncates_migration_target(state: str, fop: str) -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
+        name, gfid = await create_misplaced_file(bench)
         await move(bench, name, gfid, state)
         flags = os.O_RDWR | os.O_TRUNC
         if fop == "open":
@@ -226,10 +226,10 @@ async def test_an_open_empties_the_file_where_it_will_be(state: str, fop: str) -
         assert contents(bench, 1, name) == b""
 
 
-async def test_a_write_reaches_a_file_whose_move_ends_just_then() -> None:
+async def test_write_racing_with_end_of_migration_is_kept() -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
-        held = await bench.open(name)
+        name, gfid = await create_misplaced_file(bench)
+        open_fd = await bench.open(name)
         await move(bench, name, gfid, "5 complete")
         gate = bench.gates[0]
 
@@ -239,65 +239,65 @@ async def test_a_write_reaches_a_file_whose_move_ends_just_then() -> None:
             return reply
 
         gate.writev = writev
-        await bench.top.writev(bench.call, held, b"THE", 0)
+        await bench.top.writev(bench.call, open_fd, b"THE", 0)
         assert await bench.read(name) == b"THE whole text"
 
 
-async def test_a_write_reaches_a_complete_copy_that_was_looked_up() -> None:
+async def test_write_reaches_both_copies_after_lookup_of_completed_migration() -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
-        held = await bench.open(name)
+        name, gfid = await create_misplaced_file(bench)
+        open_fd = await bench.open(name)
         await move(bench, name, gfid, "5 complete")
         await bench.find(name)
-        await bench.top.writev(bench.call, held, b"THE", 0)
+        await bench.top.writev(bench.call, open_fd, b"THE", 0)
         assert [contents(bench, child, name) for child in (0, 1)] == [b"THE whole text"] * 2
 
 
-async def test_a_read_of_the_old_link_file_counts_for_nothing_when_another_call_has_found_the_file() -> None:
+async def test_read_of_stale_link_file_is_retried_despite_concurrent_refresh() -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
-        held = await bench.open(name)
+        name, gfid = await create_misplaced_file(bench)
+        open_fd = await bench.open(name)
         await move_away(bench, name, gfid)
         await move_back(bench, name, gfid, b"newer")
         gate = bench.gates[0]
 
         async def readv(*args: Any) -> Any:
             reply = await gate.child.readv(*args)
-            await bench.top.fstat(bench.call, held)
+            await bench.top.fstat(bench.call, open_fd)
             return reply
 
         gate.readv = readv
-        assert await text_of(bench, held) == b"newer"
+        assert await text_of(bench, open_fd) == b"newer"
 
 
-async def test_an_open_file_that_has_moved_and_was_removed_is_not_taken_for_empty() -> None:
+async def test_fd_of_migrated_then_unlinked_file_fails_with_estale() -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
-        held = await bench.open(name)
+        name, gfid = await create_misplaced_file(bench)
+        open_fd = await bench.open(name)
         await move_away(bench, name, gfid)
         await bench.unlink(name)
-        assert await error_of(text_of(bench, held)) == errno.ESTALE
-        assert await error_of(bench.top.writev(bench.call, held, b"lost", 0)) == errno.ESTALE
+        assert await error_of(text_of(bench, open_fd)) == errno.ESTALE
+        assert await error_of(bench.top.writev(bench.call, open_fd, b"lost", 0)) == errno.ESTALE
 
 
 @pytest.mark.parametrize("followed", [True, False])
-async def test_an_open_file_is_found_when_it_has_come_back(followed: bool) -> None:
+async def test_open_fd_follows_file_migrated_away_and_back(followed: bool) -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
-        held = await bench.open(name)
+        name, gfid = await create_misplaced_file(bench)
+        open_fd = await bench.open(name)
         await move_away(bench, name, gfid)
         if followed:
-            assert await text_of(bench, held) == TEXT
+            assert await text_of(bench, open_fd) == TEXT
         await move_back(bench, name, gfid, b"newer")
-        assert await text_of(bench, held) == b"newer"
-        await bench.top.writev(bench.call, held, b"N", 0)
+        assert await text_of(bench, open_fd) == b"newer"
+        await bench.top.writev(bench.call, open_fd, b"N", 0)
         assert await bench.read(name) == b"Newer"
 
 
-async def test_attributes_reach_an_open_file_that_has_come_back_unseen() -> None:
-    """On the old link file a new mode would be lost, and the fd would take that file for the right one from then on."""
+async def test_fsetattr_and_fsetxattr_follow_unnoticed_migration_and_return() -> None:
+    """On the old link file the new mode would be lost, and the fd would then mistake it for the data file."""
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
+        name, gfid = await create_misplaced_file(bench)
         for_mode, for_xattr = await bench.open(name), await bench.open(name)
         await move_away(bench, name, gfid)
         await move_back(bench, name, gfid, b"newer")
@@ -308,48 +308,48 @@ async def test_attributes_reach_an_open_file_that_has_come_back_unseen() -> None
         assert (await bench.top.getxattr(bench.call, Loc(gfid), "user.x")).values == {"user.x": b"1"}
 
 
-async def test_a_new_mode_does_not_make_a_file_of_the_link_file_that_a_removed_one_has_left() -> None:
+async def test_fchmod_of_migrated_then_unlinked_file_fails_with_estale() -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
-        held = await bench.open(name)
+        name, gfid = await create_misplaced_file(bench)
+        open_fd = await bench.open(name)
         await move_away(bench, name, gfid)
         await bench.unlink(name)
-        assert await error_of(bench.top.fsetattr(bench.call, held, NewAttributes(mode=0o600))) == errno.ESTALE
-        assert await error_of(text_of(bench, held)) == errno.ESTALE
+        assert await error_of(bench.top.fsetattr(bench.call, open_fd, NewAttributes(mode=0o600))) == errno.ESTALE
+        assert await error_of(text_of(bench, open_fd)) == errno.ESTALE
 
 
 @pytest.mark.parametrize("is_open", [True, False])
-@pytest.mark.parametrize("state", LEFT)
-async def test_a_lock_is_taken_where_the_file_is_now(state: str, is_open: bool) -> None:
+@pytest.mark.parametrize("state", MIGRATED)
+async def test_posix_lock_is_taken_on_migration_target(state: str, is_open: bool) -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
-        held = await bench.open(name)
+        name, gfid = await create_misplaced_file(bench)
+        open_fd = await bench.open(name)
         await move(bench, name, gfid, state)
-        await bench.top.lk(bench.call, held if is_open else Fd(gfid, os.O_RDWR), LockCommand.SET, WHOLE)
+        await bench.top.lk(bench.call, open_fd if is_open else Fd(gfid, os.O_RDWR), LockCommand.SET, WHOLE)
         theirs = await bench.open(name)
         assert await error_of(bench.top.lk(OTHER, theirs, LockCommand.SET, THEIRS)) == errno.EAGAIN
 
 
-async def test_a_lock_is_given_back_where_it_was_taken() -> None:
+async def test_posix_lock_is_released_on_original_child_after_migration() -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
-        held = await bench.open(name)
-        await bench.top.lk(bench.call, held, LockCommand.SET, WHOLE)
+        name, gfid = await create_misplaced_file(bench)
+        open_fd = await bench.open(name)
+        await bench.top.lk(bench.call, open_fd, LockCommand.SET, WHOLE)
         await move(bench, name, gfid, "6 emptied")
-        assert await text_of(bench, held) == TEXT
-        await bench.top.lk(bench.call, held, LockCommand.SET, Flock(LockType.UNLOCK, 0, 0, owner=b"ours"))
+        assert await text_of(bench, open_fd) == TEXT
+        await bench.top.lk(bench.call, open_fd, LockCommand.SET, Flock(LockType.UNLOCK, 0, 0, owner=b"ours"))
         await bench.gates[0].lk(OTHER, Fd(gfid, os.O_RDWR), LockCommand.SET, THEIRS)
 
 
-@pytest.mark.parametrize("state", LEFT)
-async def test_an_inner_lock_is_given_back_where_it_was_taken(state: str) -> None:
-    """GlusterFS would wait for ever to remove the file from its old place."""
+@pytest.mark.parametrize("state", MIGRATED)
+async def test_inodelk_is_released_on_original_child_after_migration(state: str) -> None:
+    """Otherwise GlusterFS would wait forever to remove the source file."""
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
-        held = await bench.open(name)
+        name, gfid = await create_misplaced_file(bench)
+        open_fd = await bench.open(name)
         await bench.top.inodelk(bench.call, "a", Loc(gfid), LockCommand.SET, WHOLE)
         await move(bench, name, gfid, state)
-        assert await text_of(bench, held) == TEXT
+        assert await text_of(bench, open_fd) == TEXT
         await bench.top.inodelk(bench.call, "a", Loc(gfid), LockCommand.SET, Flock(LockType.UNLOCK))
 
         assert not bench.top._inner_locks._taken
@@ -357,19 +357,19 @@ async def test_an_inner_lock_is_given_back_where_it_was_taken(state: str) -> Non
             await bench.gates[0].inodelk(OTHER, "a", Loc(gfid), LockCommand.SET, THEIRS)
 
 
-async def test_an_inner_lock_follows_a_file_that_has_left() -> None:
+async def test_inodelk_is_taken_on_migration_target() -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
+        name, gfid = await create_misplaced_file(bench)
         await move_away(bench, name, gfid)
         await bench.top.inodelk(bench.call, "a", Loc(gfid), LockCommand.SET, WHOLE)
         with pytest.raises(BlockingIOError):
             await bench.gates[1].inodelk(OTHER, "a", Loc(gfid), LockCommand.SET, THEIRS)
 
 
-@pytest.mark.parametrize("state", LEFT)
-async def test_a_file_that_has_left_is_renamed(state: str) -> None:
+@pytest.mark.parametrize("state", MIGRATED)
+async def test_rename_follows_migrated_file(state: str) -> None:
     async with distributed() as bench:
-        name, gfid = await a_file(bench)
+        name, gfid = await create_misplaced_file(bench)
         await move(bench, name, gfid, state)
         new = Loc(parent=ROOT_GFID, name=b"rotated")
         assert await error_of(bench.top.lookup(bench.call, new)) == errno.ENOENT

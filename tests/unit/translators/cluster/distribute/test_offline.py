@@ -1,4 +1,4 @@
-"""A child is away: its files are missed, never taken for removed. When it is back, it gets the directories it lacks."""
+"""The files of an offline child give errors, and never appear removed. Its directories are healed on return."""
 
 import errno
 from argparse import Namespace
@@ -21,8 +21,8 @@ pytestmark = pytest.mark.anyio
 Names = dict[str, str]
 
 
-async def filled(bench: Bench) -> Names:
-    """By what is special of them: names of files and new names, each hashed to one child. Child 2 will be away."""
+async def populate(bench: Bench) -> Names:
+    """Populate the volume, and return used and free names by role and hashed child. Child 2 will go offline."""
     found: Names = {}
     for child in range(3):
         names = await bench.names_for(child)
@@ -32,15 +32,15 @@ async def filled(bench: Bench) -> Names:
     await bench.mkdir("d")
     await bench.mkdir("empty")
     await bench.write("d/f", b"text")
-    came = found["new0"]
-    await bench.write(came, b"text")
-    await bench.rename(came, found["moved2"])
+    first_name = found["new0"]
+    await bench.write(first_name, b"text")
+    await bench.rename(first_name, found["moved2"])
     return found
 
 
 FAILS: dict[str, Callable[[Bench, Names], Awaitable[object]]] = {
     "lookup of its file": lambda bench, names: bench.find(names["on2"]),
-    "a free name that is its own": lambda bench, names: bench.find(names["new2"]),
+    "lookup of a free name hashed to it": lambda bench, names: bench.find(names["new2"]),
     "open": lambda bench, names: bench.open(names["on2"]),
     "create": lambda bench, names: bench.write(names["new2"], b"x"),
     "unlink": lambda bench, names: bench.unlink(names["on2"]),
@@ -49,11 +49,11 @@ FAILS: dict[str, Callable[[Bench, Names], Awaitable[object]]] = {
     "rmdir": lambda bench, names: bench.rmdir("empty"),
     "rename of a directory": lambda bench, names: bench.rename("d", "new"),
 }
-GOES_ON: dict[str, Callable[[Bench, Names], Awaitable[object]]] = {
+SUCCEEDS: dict[str, Callable[[Bench, Names], Awaitable[object]]] = {
     "read": lambda bench, names: bench.read(names["on0"]),
     "write": lambda bench, names: bench.write(names["on1"], b"x"),
     "create": lambda bench, names: bench.write(names["new1"], b"x"),
-    "a file whose link file is away": lambda bench, names: bench.read(names["moved2"]),
+    "a file whose link file is offline": lambda bench, names: bench.read(names["moved2"]),
     "unlink": lambda bench, names: bench.unlink(names["on0"]),
     "rename": lambda bench, names: bench.rename(names["on0"], names["new1"]),
     "link": lambda bench, names: bench.link(names["on0"], names["new1"]),
@@ -61,32 +61,32 @@ GOES_ON: dict[str, Callable[[Bench, Names], Awaitable[object]]] = {
 }
 
 
-@pytest.mark.parametrize("what", FAILS)
-async def test_what_needs_the_child_is_enotconn_and_changes_nothing(what: str) -> None:
+@pytest.mark.parametrize("operation", FAILS)
+async def test_fops_needing_offline_child_fail_cleanly_with_enotconn(operation: str) -> None:
     async with distributed() as bench:
-        names = await filled(bench)
+        names = await populate(bench)
         tree = await bench.tree()
         bench.gates[2].turn(False)
-        assert await error_of(FAILS[what](bench, names)) == errno.ENOTCONN
+        assert await error_of(FAILS[operation](bench, names)) == errno.ENOTCONN
         bench.gates[2].turn(True)
         assert await bench.tree() == tree
         assert not breaches(bench.disks)
 
 
-@pytest.mark.parametrize("what", GOES_ON)
-async def test_the_rest_goes_on_without_it(what: str) -> None:
+@pytest.mark.parametrize("operation", SUCCEEDS)
+async def test_fops_not_needing_offline_child_succeed(operation: str) -> None:
     async with distributed() as bench:
-        names = await filled(bench)
+        names = await populate(bench)
         bench.gates[2].turn(False)
-        await GOES_ON[what](bench, names)
+        await SUCCEEDS[operation](bench, names)
         bench.gates[2].turn(True)
         await bench.tree()
         assert not breaches(bench.disks)
 
 
-async def test_a_listing_shows_what_is_there_before_it_fails() -> None:
+async def test_readdir_returns_reachable_entries_before_enotconn() -> None:
     async with distributed() as bench:
-        names = await filled(bench)
+        names = await populate(bench)
         bench.gates[2].turn(False)
         fd = await bench.opened_directory()
         listed, offset = set(), 0
@@ -98,9 +98,9 @@ async def test_a_listing_shows_what_is_there_before_it_fails() -> None:
         assert {names["on0"], names["on1"], names["moved2"], "d"} <= listed
 
 
-async def test_directories_made_meanwhile_are_made_again_when_looked_up() -> None:
+async def test_lookup_creates_directories_that_child_missed() -> None:
     async with distributed() as bench:
-        names = await filled(bench)
+        names = await populate(bench)
         bench.gates[2].turn(False)
         made = names["new0"]
         await bench.mkdir(made, 0o700)
@@ -117,15 +117,15 @@ async def test_directories_made_meanwhile_are_made_again_when_looked_up() -> Non
         assert not breaches(bench.disks)
 
 
-async def test_attributes_that_a_child_has_missed_are_copied() -> None:
-    """As with GlusterFS the copy that counts has to take part, or two changes could come to contradict each other."""
+async def test_lookup_heals_directory_attributes_that_child_missed() -> None:
+    """As in GlusterFS, the directory's MDS child must be online. Otherwise two changes could conflict."""
     async with distributed() as bench:
         await bench.mkdir("d")
         loc = Loc((await bench.find("d")).gfid)
-        counts = bench.top.dht.known[loc.gfid].mds
+        mds = bench.top.dht.known[loc.gfid].mds
         for gate in bench.gates:
             gate.turn(False)
-            if gate is counts:
+            if gate is mds:
                 assert await error_of(bench.chmod("d", 0o700)) == errno.ENOTCONN
             else:
                 await bench.top.setattr(bench.call, loc, NewAttributes(mode=0o711, mtime_ns=12345))
@@ -136,12 +136,12 @@ async def test_attributes_that_a_child_has_missed_are_copied() -> None:
         assert (iatt.mode & 0o7777, iatt.mtime_ns) == (0o711, 12345)
 
 
-async def test_xattrs_that_a_child_has_missed_are_copied() -> None:
+async def test_lookup_heals_directory_xattrs_that_child_missed() -> None:
     async with distributed() as bench:
         await bench.mkdir("d")
         loc = Loc((await bench.find("d")).gfid)
-        counts = bench.top.dht.known[loc.gfid].mds
-        other = next(gate for gate in bench.gates if gate is not counts)
+        mds = bench.top.dht.known[loc.gfid].mds
+        other = next(gate for gate in bench.gates if gate is not mds)
         await bench.top.setxattr(bench.call, loc, {"user.old": b"1", "user.stays": b"1"})
         other.turn(False)
         await bench.top.setxattr(bench.call, loc, {"user.new": b"2"})
@@ -154,19 +154,19 @@ async def test_xattrs_that_a_child_has_missed_are_copied() -> None:
         assert not breaches(bench.disks)
 
 
-async def test_a_distribute_is_up_while_one_child_is() -> None:
+async def test_distribute_is_up_while_any_child_is() -> None:
     async with distributed() as bench:
-        told: list[str] = []
-        bench.top.rise = lambda event, rise=bench.top.rise: (told.append(type(event).__name__), rise(event))[0]  # type: ignore[method-assign]
+        events: list[str] = []
+        bench.top.rise = lambda event, rise=bench.top.rise: (events.append(type(event).__name__), rise(event))[0]  # type: ignore[method-assign]
         for gate in bench.gates:
             gate.turn(False)
         assert (bench.top.state, bench.top.down_reason) == (State.DOWN, "c0, c1, c2 are offline")
         bench.gates[1].turn(True)
         assert bench.top.state is State.UP
-        assert told == ["ChildChanged", "ChildChanged", ChildDown.__name__, ChildUp.__name__]
+        assert events == ["ChildChanged", "ChildChanged", ChildDown.__name__, ChildUp.__name__]
 
 
-async def test_a_new_volume_waits_for_all_children_before_it_shares_the_names_out() -> None:
+async def test_new_volume_needs_all_children_to_assign_layout() -> None:
     disks = [MemoryStore() for _ in range(3)]
     async with distributed(disks=disks, off=[0]) as bench:
         assert await error_of(bench.write("f", b"")) == errno.ENOTCONN
@@ -175,7 +175,7 @@ async def test_a_new_volume_waits_for_all_children_before_it_shares_the_names_ou
         assert not breaches(disks)
 
 
-async def test_a_program_gets_the_known_names_and_then_the_error() -> None:
+async def test_scandir_yields_reachable_entries_then_raises_enotconn() -> None:
     gates = [Gate(f"c{number}", (Memory(f"m{number}"),)) for number in range(3)]
     async with volgraph.open(Distribute("dht", gates)) as vol:
         names = {f"{number}" for number in range(12)}
@@ -193,8 +193,8 @@ async def test_a_program_gets_the_known_names_and_then_the_error() -> None:
             await vol.listdir("/")
 
 
-async def test_of_two_files_of_one_name_none_is_taken_for_the_other() -> None:
-    """A rename that was broken off has left the replaced file on child 2. Child 0, which tells that, is away."""
+async def test_duplicate_name_gives_enotconn_while_hashed_child_is_offline() -> None:
+    """An interrupted rename left the replaced file on child 2. Only child 0 can show which file is current."""
     async with distributed() as bench:
         name, made = next(await bench.names_for(0)), next(await bench.names_for(1))
         await bench.write(made, b"new")
@@ -207,7 +207,7 @@ async def test_of_two_files_of_one_name_none_is_taken_for_the_other() -> None:
         assert await bench.read(name) == b"new"
 
 
-async def test_no_attributes_are_made_up_for_a_file_whose_child_is_away(tmp_path, capsys) -> None:
+async def test_listing_invents_no_attributes_for_file_on_offline_child(tmp_path, capsys) -> None:
     async with distributed() as bench:
         old, new = next(await bench.names_for(0)), next(await bench.names_for(1))
         vol = volgraph.Volume(bench.graph)
@@ -238,7 +238,7 @@ ON_AN_OPEN_FILE = [("fstat",), ("readv", 1, 0), ("writev", b"x", 0), ("fsync",),
 
 
 @pytest.mark.parametrize("is_known", [True, False])
-async def test_with_all_children_away_each_fop_is_enotconn(is_known: bool) -> None:
+async def test_every_fop_fails_with_enotconn_when_all_children_offline(is_known: bool) -> None:
     async with distributed() as bench:
         top, call = bench.top, bench.call
         directory = await bench.mkdir("d")
@@ -265,7 +265,7 @@ async def test_with_all_children_away_each_fop_is_enotconn(is_known: bool) -> No
             assert await error_of(getattr(top, fop)(call, *arguments)) == errno.ENOTCONN, fop
 
 
-async def test_stat_of_a_directory_ignores_the_mode_on_a_child_that_missed_a_chmod() -> None:
+async def test_directory_stat_ignores_child_that_missed_chmod() -> None:
     async with distributed() as bench:
         name = next(await bench.names_for(1))
         gfid = await bench.mkdir(name, 0o755)

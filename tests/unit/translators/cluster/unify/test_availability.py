@@ -1,4 +1,4 @@
-"""A child or the namespace is down: an error, never ENOENT, never a short listing (offline-is-error)."""
+"""An offline child or namespace causes an error, never ENOENT or a short listing (offline-is-error)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 Step = Callable[[Bench], Awaitable[object]]
 
 
-async def filled(bench: Bench) -> None:
+async def populate(bench: Bench) -> None:
     """`on0` and `d/on0` are on the first child, `on1` and `d/on1` on the second."""
     await bench.mkdir("d")
     await bench.mkdir("empty")
@@ -47,7 +47,7 @@ NEEDS_THE_FIRST_CHILD: dict[str, Step] = {
     "truncate": lambda bench: bench.top.truncate(bench.call, Loc(bench.gfid), 0),
     "touch": lambda bench: bench.top.setattr(bench.call, Loc(bench.gfid), NewAttributes(mtime_ns=1)),
 }
-GOES_ON_WITHOUT_IT: dict[str, Step] = {
+WORKS_WITHOUT_FIRST_CHILD: dict[str, Step] = {
     "lookup of another file": lambda bench: bench.find("on1"),
     "lookup of a directory": lambda bench: bench.find("d"),
     "read": lambda bench: bench.read("d/on1"),
@@ -74,16 +74,16 @@ GOES_ON_WITHOUT_IT: dict[str, Step] = {
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["known", "unknown"])
-@pytest.mark.parametrize("what", NEEDS_THE_FIRST_CHILD)
-async def test_what_needs_a_child_that_is_down_is_enotconn_and_changes_nothing(what: str, known: bool) -> None:
+@pytest.mark.parametrize("operation", NEEDS_THE_FIRST_CHILD)
+async def test_fops_needing_offline_child_fail_cleanly_with_enotconn(operation: str, known: bool) -> None:
     async with unified() as bench:
-        await filled(bench)
+        await populate(bench)
         before = await bench.tree()
         if not known:
             bench.top.members.inodes.clear()
         bench.gates[0].turn(False)
         with pytest.raises(OSError) as caught:
-            await NEEDS_THE_FIRST_CHILD[what](bench)
+            await NEEDS_THE_FIRST_CHILD[operation](bench)
         assert caught.value.errno == errno.ENOTCONN
 
         bench.gates[0].turn(True)
@@ -92,14 +92,14 @@ async def test_what_needs_a_child_that_is_down_is_enotconn_and_changes_nothing(w
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["known", "unknown"])
-@pytest.mark.parametrize("what", GOES_ON_WITHOUT_IT)
-async def test_what_needs_no_child_that_is_down_goes_on(what: str, known: bool) -> None:
+@pytest.mark.parametrize("operation", WORKS_WITHOUT_FIRST_CHILD)
+async def test_fops_not_needing_offline_child_succeed(operation: str, known: bool) -> None:
     async with unified() as bench:
-        await filled(bench)
+        await populate(bench)
         if not known:
             bench.top.members.inodes.clear()
         bench.gates[0].turn(False)
-        await GOES_ON_WITHOUT_IT[what](bench)
+        await WORKS_WITHOUT_FIRST_CHILD[operation](bench)
         names = await names_of(bench)
 
         bench.gates[0].turn(True)
@@ -108,9 +108,9 @@ async def test_what_needs_no_child_that_is_down_goes_on(what: str, known: bool) 
         assert breaches(bench.disks) == []
 
 
-async def test_fds_on_a_child_that_is_down_are_enotconn() -> None:
+async def test_fd_on_offline_child_fails_with_enotconn() -> None:
     async with unified() as bench:
-        await filled(bench)
+        await populate(bench)
         fd = await bench.open("on0")
         bench.gates[0].turn(False)
         attempts: tuple[Callable[[], Awaitable[object]], ...] = (
@@ -127,9 +127,9 @@ async def test_fds_on_a_child_that_is_down_are_enotconn() -> None:
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["known", "unknown"])
-async def test_a_listing_has_all_names_and_no_attributes_of_what_is_on_a_child_that_is_down(known: bool) -> None:
+async def test_files_on_offline_child_are_listed_without_attributes(known: bool) -> None:
     async with unified() as bench:
-        await filled(bench)
+        await populate(bench)
         if not known:
             bench.top.members.inodes.clear()
         bench.gates[0].turn(False)
@@ -138,29 +138,33 @@ async def test_a_listing_has_all_names_and_no_attributes_of_what_is_on_a_child_t
         assert {name for name, iatt in entries.items() if iatt is None} == {"on0"}
 
 
-async def test_names_that_do_not_exist_are_enoent_even_while_a_child_is_down() -> None:
+async def test_missing_entry_gives_enoent_while_child_is_offline() -> None:
     async with unified() as bench:
         bench.gates[0].turn(False)
         with pytest.raises(FileNotFoundError):
             await bench.find("none")
 
 
-async def test_without_the_namespace_nothing_is_answered_as_missing() -> None:
+async def test_offline_namespace_gives_enotconn_instead_of_enoent() -> None:
     async with unified() as bench:
-        await filled(bench)
+        await populate(bench)
         bench.namespace.turn(False)
-        steps: dict[str, Step] = {**NEEDS_THE_FIRST_CHILD, **GOES_ON_WITHOUT_IT, "list": lambda bench: bench.entries()}
-        for what in ("statfs", "touch", "truncate"):  # these need no name
-            del steps[what]
-        for what, step in steps.items():
+        steps: dict[str, Step] = {
+            **NEEDS_THE_FIRST_CHILD,
+            **WORKS_WITHOUT_FIRST_CHILD,
+            "list": lambda bench: bench.entries(),
+        }
+        for operation in ("statfs", "touch", "truncate"):  # these need no name
+            del steps[operation]
+        for operation, step in steps.items():
             with pytest.raises(OSError) as caught:
                 await step(bench)
-            assert caught.value.errno == errno.ENOTCONN, what
+            assert caught.value.errno == errno.ENOTCONN, operation
         bench.namespace.turn(True)
         assert breaches(bench.disks) == []
 
 
-async def test_syncing_a_directory_needs_every_child() -> None:
+async def test_fsyncdir_requires_every_child_online() -> None:
     async with unified() as bench:
         fd = Fd(ROOT_LOC.gfid, is_dir=True)
         await bench.top.opendir(bench.call, ROOT_LOC, fd)
@@ -171,7 +175,7 @@ async def test_syncing_a_directory_needs_every_child() -> None:
         assert caught.value.errno == errno.ENOTCONN
 
 
-async def test_new_files_pass_over_a_child_that_is_down() -> None:
+async def test_new_files_skip_offline_child() -> None:
     async with unified(3) as bench:
         bench.gates[1].turn(False)
         for name in "abcd":
@@ -179,7 +183,7 @@ async def test_new_files_pass_over_a_child_that_is_down() -> None:
         assert [bench.holders(name) for name in "abcd"] == [[0], [2], [0], [2]]
 
 
-async def test_with_no_child_left_that_may_take_it_a_new_file_is_enotconn_and_leaves_no_entry() -> None:
+async def test_create_without_writable_child_fails_and_leaves_no_entry() -> None:
     async with unified(read_only_subvolumes="c0") as bench:
         bench.gates[1].turn(False)
         with pytest.raises(OSError) as caught:
@@ -188,7 +192,7 @@ async def test_with_no_child_left_that_may_take_it_a_new_file_is_enotconn_and_le
         assert "/f" not in bench.disks.namespace.image()
 
 
-async def test_a_directory_whose_mode_was_changed_while_a_child_was_down_is_put_right_on_the_next_lookup() -> None:
+async def test_lookup_heals_directory_mode_that_child_missed() -> None:
     async with unified() as bench:
         await bench.mkdir("d")
         bench.gates[0].turn(False)
@@ -199,7 +203,7 @@ async def test_a_directory_whose_mode_was_changed_while_a_child_was_down_is_put_
         assert breaches(bench.disks) == []
 
 
-async def test_an_access_list_that_a_child_has_missed_is_set_there_on_the_next_lookup() -> None:
+async def test_lookup_heals_default_acl_that_child_missed() -> None:
     entries = [
         (permissions.USER_OBJ, 7),
         (permissions.USER, 7, 1000),
@@ -222,21 +226,21 @@ async def test_an_access_list_that_a_child_has_missed_is_set_there_on_the_next_l
 
 
 class Listener(Translator):
-    """Writes down what its child says."""
+    """Records the state events of its child."""
 
     def notify(self, event: Event) -> None:
         if isinstance(event, (ChildUp, ChildDown, ChildChanged)):
-            self.__dict__.setdefault("heard", []).append(type(event))
+            self.__dict__.setdefault("events", []).append(type(event))
         super().notify(event)
 
 
-async def test_it_is_up_with_the_namespace_and_one_child_and_tells_its_parent_of_each_other_change() -> None:
+async def test_unify_reports_up_with_namespace_and_any_one_child() -> None:
     nodes = [Gate(f"g{number}", (Memory(f"m{number}"),)) for number in range(3)]
     names, first, second = nodes
     listener = Listener("top", (Unify("u", [first, second], namespace=names),))
     async with Graph(listener):
-        heard: list[type[Event]] = listener.__dict__["heard"]
-        assert heard == [ChildUp]
+        events: list[type[Event]] = listener.__dict__["events"]
+        assert events == [ChildUp]
         for gate, on, wanted in (
             (first, False, [ChildChanged]),
             (second, False, [ChildDown]),
@@ -245,37 +249,37 @@ async def test_it_is_up_with_the_namespace_and_one_child_and_tells_its_parent_of
             (second, True, []),
             (names, True, [ChildUp]),
         ):
-            heard.clear()
+            events.clear()
             gate.turn(on)
-            assert heard == wanted, (gate.name, on)
+            assert events == wanted, (gate.name, on)
         assert listener.state is State.UP
 
 
 class Silent(Memory):
-    """Never says whether it is up."""
+    """Never reports its state."""
 
     def notify(self, event: Event) -> None:
         pass
 
 
-class Impatient(Unify):
+class NoWaitUnify(Unify):
     async def _stop_waiting(self) -> None:
         self._waits_for_members = False
         self._notify_parents()
 
 
-async def test_a_child_that_says_nothing_does_not_hold_it_back_for_ever() -> None:
-    top = Impatient("u", [Memory("a"), Silent("b")], namespace=Memory("n"))
+async def test_silent_child_does_not_block_startup_forever() -> None:
+    top = NoWaitUnify("u", [Memory("a"), Silent("b")], namespace=Memory("n"))
     async with Graph(top) as graph:
         assert top.state is State.UNKNOWN
         assert await graph.up(5)
-    down = Impatient("u", [Memory("a"), Memory("b")], namespace=Silent("n"))
+    down = NoWaitUnify("u", [Memory("a"), Memory("b")], namespace=Silent("n"))
     async with Graph(down) as graph:
         await graph.heard_from_top(5)
         assert (down.state, down.down_reason) == (State.DOWN, "n is offline")
 
 
-async def test_a_file_that_is_made_while_the_answer_is_awaited_is_seen_by_a_lookup_by_gfid() -> None:
+async def test_lookup_by_gfid_finds_uncached_file() -> None:
     async with unified() as bench:
         await bench.write("f", b"x")
         gfid = (await bench.find("f")).gfid

@@ -1,5 +1,7 @@
-"""A child is away, and everything works but the reading and writing of its own files. What it missed is done when it is
-back. The files `on0` are on the first child, those with `on1` on the second."""
+"""While a child is offline, only I/O on its own files fails. Its backlog is replayed when it returns.
+
+Files named `on0` are on the first child, and files named `on1` on the second.
+"""
 
 from __future__ import annotations
 
@@ -24,17 +26,17 @@ async def move_twice(bench: Bench) -> None:
     await bench.rename("g", "empty/h")
 
 
-async def remove_and_make_anew(bench: Bench) -> None:
+async def remove_and_recreate(bench: Bench) -> None:
     await bench.unlink("on1")
     await bench.write("on1", b"new")
 
 
-async def move_away_and_make_anew(bench: Bench) -> None:
+async def move_away_and_recreate(bench: Bench) -> None:
     await bench.rename("on1", "old")
     await bench.write("on1", b"new")
 
 
-async def move_directory_and_make_it_anew(bench: Bench) -> None:
+async def move_directory_and_recreate(bench: Bench) -> None:
     await bench.rename("d", "e")
     await bench.mkdir("d")
     await bench.write("d/on1", b"new")
@@ -66,17 +68,17 @@ Step = Callable[[Bench], Awaitable[object]]
 CHANGES: dict[str, tuple[Step, dict[str, object]]] = {
     "nothing": (names_of, ALL),
     "rm": (lambda bench: bench.unlink("on1"), but("on1")),
-    "rm, and make anew": (remove_and_make_anew, but(on1=b"new")),
+    "rm, and recreate": (remove_and_recreate, but(on1=b"new")),
     "mv twice": (move_twice, but("on1") | {"empty/h": b"on1"}),
     "mv, then rm": (move_then_remove, but("on1")),
-    "mv, and make anew": (move_away_and_make_anew, but(on1=b"new", old=b"on1")),
+    "mv, and recreate": (move_away_and_recreate, but(on1=b"new", old=b"on1")),
     "mv over it": (lambda bench: bench.rename("on0", "on1"), but("on0", on1=b"on0")),
     "mv it over another": (lambda bench: bench.rename("on1", "on0"), but("on1", on0=b"on1")),
     "mv it over another of its disk": (lambda bench: bench.rename("on1", "d/on1"), but("on1") | {"d/on1": b"on1"}),
     "swap two of its disk": (swap, but(on1=b"d/on1") | {"d/on1": b"on1"}),
     "mv into a new directory": (move_into_a_new_directory, but("on1") | {"new": None, "new/on1": b"on1"}),
-    "mv a directory, and make it anew": (
-        move_directory_and_make_it_anew,
+    "mv a directory, and recreate": (
+        move_directory_and_recreate,
         but("d/on0") | {"d/on1": b"new", "e": None, "e/on0": b"d/on0", "e/on1": b"d/on1"},
     ),
     "mkdir": (lambda bench: bench.mkdir("new"), but(new=None)),
@@ -85,27 +87,27 @@ CHANGES: dict[str, tuple[Step, dict[str, object]]] = {
 }
 
 
-@pytest.mark.parametrize("comes", ["back", "back for the next client"])
-@pytest.mark.parametrize("what", CHANGES)
-async def test_names_change_while_a_child_is_away_and_it_follows_when_it_is_back(what: str, comes: str) -> None:
-    change, wanted = CHANGES[what]
+@pytest.mark.parametrize("returns", ["back", "back for the next client"])
+@pytest.mark.parametrize("operation", CHANGES)
+async def test_entry_changes_during_outage_are_replayed_on_return(operation: str, returns: str) -> None:
+    change, wanted = CHANGES[operation]
     disks = Disks.blank(2)
     await filled(disks)
     async with unified(disks=disks, off=[1]) as bench:
         await change(bench)
         assert await names_of(bench) == sorted(wanted)
-        if comes == "back":
+        if returns == "back":
             bench.gates[1].turn(True)
             await bench.settled()
             assert await bench.tree() == wanted
     async with unified(disks=disks) as bench:
         await bench.settled()
         assert await bench.tree() == wanted
-        await bench.settled()  # a file can follow into a directory after a lookup has made that
+        await bench.settled()  # a file's move is replayed once a lookup has created its directory
         assert breaches(disks) == []
 
 
-async def test_a_file_that_is_away_has_its_last_size_and_time() -> None:
+async def test_offline_file_reports_last_known_size_and_mtime() -> None:
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
         for name in ("on0", "on1"):
@@ -122,8 +124,8 @@ async def test_a_file_that_is_away_has_its_last_size_and_time() -> None:
         assert await error_of(bench.top.lookup(mirror_above, Loc(found.gfid))) == errno.ENOTCONN
 
 
-async def test_a_file_that_was_synced_and_never_closed_is_not_taken_for_an_empty_one() -> None:
-    """sqlite would not roll back by such a journal, and would show half of a transaction."""
+async def test_offline_file_reports_size_from_last_fsync() -> None:
+    """SQLite would not roll back from a journal that seems empty, and would expose half of a transaction."""
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
         await bench.write("on0", b"")
@@ -138,7 +140,7 @@ async def test_a_file_that_was_synced_and_never_closed_is_not_taken_for_an_empty
 
 
 @pytest.mark.parametrize("name", [".volgraph-debts", ".volgraph-journal", ".volgraph-moving"])
-async def test_the_names_of_the_unify_itself_are_refused_in_the_root(name: str) -> None:
+async def test_reserved_names_are_refused_only_in_root(name: str) -> None:
     async with volgraph.open(Unify("pool", [Memory("a")], namespace=Memory("names"))) as vol:
         await vol.mkdir("d")
         await vol.write_bytes(f"d/{name}", b"elsewhere it is a name like any other")
@@ -148,7 +150,7 @@ async def test_the_names_of_the_unify_itself_are_refused_in_the_root(name: str) 
         assert await vol.listdir("/") == ["d"]
 
 
-async def test_a_file_without_a_label_that_is_away_is_listed_and_is_not_taken_for_an_empty_one() -> None:
+async def test_offline_file_without_location_record_is_listed_but_lookup_fails() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     for inode in disks.namespace.inodes.values():
@@ -164,7 +166,7 @@ async def test_a_file_without_a_label_that_is_away_is_listed_and_is_not_taken_fo
         assert breaches(disks) == []
 
 
-async def test_one_of_two_names_is_removed_while_the_child_is_away() -> None:
+async def test_replayed_unlink_keeps_other_hard_link() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     async with unified(disks=disks) as bench:
@@ -177,7 +179,7 @@ async def test_one_of_two_names_is_removed_while_the_child_is_away() -> None:
         assert breaches(disks) == []
 
 
-async def test_mode_and_owner_follow() -> None:
+async def test_chmod_during_outage_is_replayed() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     async with unified(disks=disks, off=[1]) as bench:
@@ -189,7 +191,7 @@ async def test_mode_and_owner_follow() -> None:
         assert breaches(disks) == []
 
 
-async def test_a_stray_in_a_directory_that_was_removed_meanwhile_is_kept() -> None:
+async def test_replayed_rmdir_keeps_stray_file() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     async with unified(disks=disks) as bench:
@@ -205,20 +207,20 @@ async def test_a_stray_in_a_directory_that_was_removed_meanwhile_is_kept() -> No
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_names_are_always_those_of_a_dictionary_while_children_come_and_go(seed: int) -> None:
-    chance, disks = Random(seed), Disks.blank(3)
+async def test_namespace_matches_model_under_random_outages(seed: int) -> None:
+    rng, disks = Random(seed), Disks.blank(3)
     wanted: dict[str, object] = {"d": None, "e": None}
     async with unified(disks=disks, scheduler="random") as bench:
         for path in wanted:
             await bench.mkdir(path)
         for number in range(60):
-            if chance.random() < 0.2:
-                gate = chance.choice(bench.gates)
+            if rng.random() < 0.2:
+                gate = rng.choice(bench.gates)
                 gate.turn(not gate.on)
                 if not any(each.on for each in bench.gates):
                     gate.turn(True)
                 await bench.settled()
-            await change_both(bench, wanted, chance, number)
+            await change_both(bench, wanted, rng, number)
             assert await names_of(bench) == sorted(wanted)
         for gate in bench.gates:
             if not gate.on:
@@ -229,35 +231,35 @@ async def test_names_are_always_those_of_a_dictionary_while_children_come_and_go
         assert breaches(disks) == []
 
 
-async def change_both(bench: Bench, wanted: dict[str, object], chance: Random, number: int) -> None:
-    """Make, move or remove a file, in the volume and in the dictionary."""
-    files = sorted(path for path, what in wanted.items() if what is not None)
-    new = chance.choice(["", "d/", "e/"]) + f"f{chance.randrange(8)}"
-    kind = chance.randrange(3) if files else 0
+async def change_both(bench: Bench, wanted: dict[str, object], rng: Random, number: int) -> None:
+    """Create, rename or unlink a file, in the volume and in the model."""
+    files = sorted(path for path, data in wanted.items() if data is not None)
+    new = rng.choice(["", "d/", "e/"]) + f"f{rng.randrange(8)}"
+    kind = rng.randrange(3) if files else 0
     if kind == 0 and new not in wanted:
         wanted[new] = str(number).encode()
         await bench.write(new, str(number).encode())
     elif kind == 1:
-        old = chance.choice(files)
+        old = rng.choice(files)
         wanted[new] = wanted.pop(old)
         await bench.rename(old, new)
     elif kind == 2:
-        old = chance.choice(files)
+        old = rng.choice(files)
         del wanted[old]
         await bench.unlink(old)
 
 
-def test_debts_and_labels_read_back() -> None:
+def test_backlog_entry_round_trips_and_location_record_encodes_disk() -> None:
     gfid, disk = Gfid(b"g" * 16), "0f" * 16
     at, to = Loc(parent=ROOT_GFID, name=b"a"), Loc(parent=gfid, name=b"b" * 255)
-    for debt in (BacklogEntry(gfid, disk, at, to), BacklogEntry(gfid, "", at), BacklogEntry(gfid, disk)):
-        assert BacklogEntry.decode(debt.encode()) == debt
+    for entry in (BacklogEntry(gfid, disk, at, to), BacklogEntry(gfid, "", at), BacklogEntry(gfid, disk)):
+        assert BacklogEntry.decode(entry.encode()) == entry
     assert BacklogEntry.decode(b"") is None
     assert LocationRecord(disk, 5, -1).encode()[1:17] == bytes.fromhex(disk)
 
 
-async def test_chmod_and_mv_of_a_file_that_is_away_answer_with_its_size() -> None:
-    """A mount shows what they answer: with a size of 0, a backup would take the file for empty."""
+async def test_chmod_and_rename_of_offline_file_return_its_size() -> None:
+    """A mount shows the returned attributes. With a size of 0, a backup would treat the file as empty."""
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
         for name in ("on0", "on1"):
@@ -270,8 +272,8 @@ async def test_chmod_and_mv_of_a_file_that_is_away_answer_with_its_size() -> Non
         assert (await bench.top.rename(bench.call, loc, Loc(parent=ROOT_GFID, name=b"new"))).iatt.size == 5
 
 
-async def test_a_file_is_saved_at_the_moment_when_its_disk_is_back() -> None:
-    """It was renamed meanwhile, and the disk still has it under the old name."""
+async def test_renamed_file_is_writable_before_backlog_is_replayed() -> None:
+    """The child has just returned, and still has the file under its old name."""
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
         await bench.write("old", b"old text")
@@ -286,7 +288,7 @@ async def test_a_file_is_saved_at_the_moment_when_its_disk_is_back() -> None:
     assert breaches(disks) == []
 
 
-async def test_a_write_after_a_flush_is_labelled_by_the_next_flush_of_any_fd() -> None:
+async def test_flush_of_any_fd_updates_recorded_size() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     async with unified(disks=disks) as bench:

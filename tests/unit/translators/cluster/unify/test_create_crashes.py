@@ -23,13 +23,13 @@ async def touch(vol: Any, path: str) -> None:
     await (await vol.open(path, "xb")).close()
 
 
-async def warmed_up(vol: Any) -> None:
-    """The first create asks for the free space, and makes the journal."""
+async def warm_up(vol: Any) -> None:
+    """Run the first create, which queries the free space and creates the journal."""
     await touch(vol, "/first")
 
 
-async def whole_files(vol: Any) -> set[str]:
-    """Each name can be read, and a heal finds nothing."""
+async def readable_files(vol: Any) -> set[str]:
+    """Assert that every file is readable and that a check finds nothing. Return the names."""
     names = set(await vol.listdir("/"))
     for name in set(names):
         try:
@@ -41,7 +41,7 @@ async def whole_files(vol: Any) -> set[str]:
     return names - {"first"}
 
 
-class Watched(SickDisk):
+class HookedDisk(SickDisk):
     before_change: Callable[[], object] = staticmethod(lambda: None)
 
     def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
@@ -50,9 +50,9 @@ class Watched(SickDisk):
         return call(*args, **more)
 
 
-async def test_a_new_file_is_labelled_with_its_size_when_it_is_closed(tmp_path: Path) -> None:
+async def test_close_records_size_of_new_file_in_namespace(tmp_path: Path) -> None:
     async with volgraph.open(pool(tmp_path)) as vol:
-        await warmed_up(vol)
+        await warm_up(vol)
         async with await vol.open("/new", "xb") as file:
             await file.write(b"text")
         with pytest.raises(FileExistsError):
@@ -65,35 +65,35 @@ async def test_a_new_file_is_labelled_with_its_size_when_it_is_closed(tmp_path: 
         assert (await vol.stat("/new")).st_size == 4
 
 
-async def test_a_file_is_closed_though_its_label_cannot_be_written_and_a_heal_writes_it(tmp_path: Path) -> None:
+async def test_failed_location_record_write_spares_close_and_is_healed(tmp_path: Path) -> None:
     def refuse() -> None:
-        raise OSError(errno.ENOSPC, "no room for the label")
+        raise OSError(errno.ENOSPC, "no space for the location record")
 
-    disk = Watched()
+    disk = HookedDisk()
     async with volgraph.open(pool(tmp_path), seams=seams_with(disk)) as vol:
-        await warmed_up(vol)
+        await warm_up(vol)
         file = await vol.open("/new", "xb")
         await file.write(b"text")
         disk.before_change = refuse
         await file.close()
         del disk.before_change
         assert await vol.read_bytes("/new") == b"text"
-        assert await whole_files(vol) == {"new"}
+        assert await readable_files(vol) == {"new"}
     next(tmp_path.glob("[ab]/new")).parent.rename(tmp_path / "away")
     async with volgraph.open(pool(tmp_path)) as vol:
         assert (await vol.stat("/new")).st_size == 4
 
 
-async def test_the_program_dies_at_any_change_of_a_create_and_of_the_rename_after_it(tmp_path: Path) -> None:
-    disk, states = Watched(), list[Path]()
+async def test_create_and_rename_recover_from_crash_at_any_step(tmp_path: Path) -> None:
+    disk, states = HookedDisk(), list[Path]()
 
-    def keep_state() -> None:
+    def snapshot() -> None:
         states.append(tmp_path / str(len(states)))
         subprocess.run(["cp", "-a", tmp_path / "live", states[-1]], check=True)
 
     async with volgraph.open(pool(tmp_path / "live"), seams=seams_with(disk)) as vol:
-        await warmed_up(vol)
-        disk.before_change = keep_state
+        await warm_up(vol)
+        disk.before_change = snapshot
         await touch(vol, "/new")
         await vol.rename("/new", "/moved")
         del disk.before_change
@@ -102,13 +102,13 @@ async def test_the_program_dies_at_any_change_of_a_create_and_of_the_rename_afte
         async with volgraph.open(pool(state)) as vol:
             await vol.exists("/moved")
             assert (state / "n/moved").exists() == any(state.glob("[ab]/moved")), "a lookup completes the rename"
-            found.append("".join(await whole_files(vol)))
+            found.append("".join(await readable_files(vol)))
     assert list(dict.fromkeys(found)) == ["", "new", "moved"]
     assert found == sorted(found, key=["", "new", "moved"].index)
 
 
-class Failing(FailingDisk):
-    """Only a change finds a disk full."""
+class FullOnWriteDisk(FailingDisk):
+    """A disk that injects ENOSPC only into modifying calls."""
 
     def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
         if self._code == errno.ENOSPC and name not in ("open", *CHANGING_CALLS):
@@ -117,10 +117,10 @@ class Failing(FailingDisk):
 
 
 @pytest.mark.parametrize(("code", "done"), [(errno.EIO, False), (errno.EIO, True), (errno.ENOSPC, False)])
-async def test_any_system_call_fails(tmp_path: Path, code: int, done: bool) -> None:
-    disk = Failing()
+async def test_create_is_atomic_when_any_system_call_fails(tmp_path: Path, code: int, done: bool) -> None:
+    disk = FullOnWriteDisk()
     async with volgraph.open(pool(tmp_path), seams=seams_with(disk)) as vol:
-        await warmed_up(vol)
+        await warm_up(vol)
         for number in count():
             disk.arm(number, code, done=done)
             try:
@@ -129,7 +129,7 @@ async def test_any_system_call_fails(tmp_path: Path, code: int, done: bool) -> N
             except OSError:
                 expected = [set(), {str(number)}]
             failed, _ = disk.failed, disk.disarm()
-            names = await whole_files(vol)
+            names = await readable_files(vol)
             assert names in expected, failed
             for name in names:
                 await vol.unlink(f"/{name}")
@@ -138,9 +138,9 @@ async def test_any_system_call_fails(tmp_path: Path, code: int, done: bool) -> N
     assert number > 7
 
 
-async def test_the_journal_record_is_erased_when_the_create_returns(tmp_path: Path) -> None:
-    """Else the file would count as never made if the program is killed and then its disk is lost."""
+async def test_journal_record_is_erased_when_create_returns(tmp_path: Path) -> None:
+    """Otherwise the create would be undone if the client is killed and the file's disk is then lost."""
     async with volgraph.open(pool(tmp_path)) as vol:
-        await warmed_up(vol)
+        await warm_up(vol)
         await touch(vol, "/new")
         assert (tmp_path / "n/.volgraph-journal").read_bytes()[:18] == bytes(18)

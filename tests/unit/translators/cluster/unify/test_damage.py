@@ -1,4 +1,4 @@
-"""Disks that do not fit each other: one was replaced, one was written to directly, or the namespace was lost."""
+"""Inconsistent disks: one was replaced or modified out of band, or the namespace was lost."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from volgraph.translators.storage.memory import MemoryStore
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
-async def filled(bench: Bench) -> None:
+async def populate(bench: Bench) -> None:
     await bench.mkdir("d", 0o750)
     await bench.mkdir("d/in")
     for path in ("a", "b", "d/c", "d/in/e"):
@@ -22,7 +22,7 @@ async def filled(bench: Bench) -> None:
 
 
 async def put(bench: Bench, node: Translator, name: str, gfid: Gfid | None = None, fifo: bool = False) -> None:
-    """Make a file in the root of a brick directly: the unify does not hear of it."""
+    """Create a file in the root of a brick, out of band."""
     call = bench.call.with_xdata({"gfid-req": gfid or bench.graph.seams.new_gfid()})
     await node.mknod(call, Loc(parent=ROOT_GFID, name=name.encode()), 0o010644 if fifo else 0o100644, 0, 0)
 
@@ -30,10 +30,10 @@ async def put(bench: Bench, node: Translator, name: str, gfid: Gfid | None = Non
 # --- a disk was replaced by an empty one ---------------------------------------------------------------------------
 
 
-async def test_a_replaced_disk_gets_its_directories_back_as_they_are_met() -> None:
+async def test_lookup_recreates_directories_on_replaced_disk() -> None:
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
-        await filled(bench)
+        await populate(bench)
     await replace(disks, 1)
     async with unified(disks=disks) as bench:
         await bench.find("d/in")
@@ -42,10 +42,10 @@ async def test_a_replaced_disk_gets_its_directories_back_as_they_are_met() -> No
         assert disks.children[1].image()["/d"].mode == 0o750
 
 
-async def test_no_directory_is_made_where_healing_is_off_or_on_a_child_that_is_down() -> None:
+async def test_directory_heal_skips_offline_child_and_obeys_self_heal_off() -> None:
     disks = Disks.blank(3)
     async with unified(3, disks=disks) as bench:
-        await filled(bench)
+        await populate(bench)
     await replace(disks, 1)
     async with unified(3, disks=disks, self_heal="off") as bench:
         await bench.find("d")
@@ -59,10 +59,10 @@ async def test_no_directory_is_made_where_healing_is_off_or_on_a_child_that_is_d
         assert sorted(disks.children[1].image()) == ["/", "/d"]
 
 
-async def test_files_of_a_replaced_disk_are_errors_and_never_empty_or_missing() -> None:
+async def test_lost_files_stay_listed_and_fail_with_eio() -> None:
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
-        await filled(bench)
+        await populate(bench)
         gfids = {path: (await bench.find(path)).gfid for path in ("a", "b", "d/c", "d/in/e")}
     await replace(disks, 1)
     async with unified(disks=disks) as bench:
@@ -79,7 +79,7 @@ async def test_files_of_a_replaced_disk_are_errors_and_never_empty_or_missing() 
             assert await error_of(bench.top.lookup(mirror_above, Loc(gfids[path]))) == errno.EIO
 
 
-async def test_the_name_of_a_lost_file_can_be_removed_moved_or_replaced() -> None:
+async def test_lost_file_can_be_unlinked_renamed_or_replaced() -> None:
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
         for name in ("keep", "lost", "other", "lost too", "skip", "lost and moved"):
@@ -96,7 +96,7 @@ async def test_the_name_of_a_lost_file_can_be_removed_moved_or_replaced() -> Non
         assert breaches(disks) == []
 
 
-async def test_a_file_is_not_taken_for_lost_while_a_child_is_down() -> None:
+async def test_file_on_offline_child_is_not_treated_as_lost() -> None:
     async with unified() as bench:
         await bench.write("a", b"x")
         bench.gates[0].turn(False)
@@ -108,7 +108,7 @@ async def test_a_file_is_not_taken_for_lost_while_a_child_is_down() -> None:
 # --- a brick was written to directly -------------------------------------------------------------------------------
 
 
-async def test_of_a_file_that_two_children_have_the_one_in_the_label_is_read() -> None:
+async def test_duplicate_file_is_read_from_recorded_location() -> None:
     async with unified() as bench:
         await bench.write("a", b"x")
         await put(bench, bench.gates[1], "a", (await bench.find("a")).gfid)
@@ -116,7 +116,7 @@ async def test_of_a_file_that_two_children_have_the_one_in_the_label_is_read() -
         assert await bench.read("a") == b"x"
 
 
-async def test_a_file_without_a_label_that_two_children_have_is_not_read_and_is_removed_from_both() -> None:
+async def test_duplicate_without_location_record_is_unreadable_but_removable() -> None:
     async with unified() as bench:
         await bench.write("a", b"x")
         await put(bench, bench.gates[1], "a", (await bench.find("a")).gfid)
@@ -133,7 +133,7 @@ async def test_a_file_without_a_label_that_two_children_have_is_not_read_and_is_
         assert bench.holders("a") == []
 
 
-async def test_a_file_of_another_kind_than_the_namespace_says_is_not_read() -> None:
+async def test_file_type_mismatch_with_namespace_gives_eio() -> None:
     async with unified() as bench:
         gfid = bench.graph.seams.new_gfid()
         await put(bench, bench.namespace, "a", gfid)
@@ -143,7 +143,7 @@ async def test_a_file_of_another_kind_than_the_namespace_says_is_not_read() -> N
         assert (await bench.entries())["a"] is None
 
 
-async def test_a_file_in_place_of_a_directory_of_a_child_does_not_hide_the_directory() -> None:
+async def test_stray_file_on_child_does_not_hide_directory() -> None:
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
         gfid = await bench.mkdir("d")
@@ -162,7 +162,7 @@ async def test_a_file_in_place_of_a_directory_of_a_child_does_not_hide_the_direc
         }
 
 
-async def test_a_stray_is_no_part_of_the_volume_and_a_new_file_of_its_name_goes_to_another_child() -> None:
+async def test_stray_file_is_hidden_and_create_uses_another_child() -> None:
     async with unified() as bench:
         await bench.mkdir("d")
         await put(bench, bench.gates[0], "stray")
@@ -184,8 +184,8 @@ BLOCKED: dict[str, Callable[[Bench], Awaitable[object]]] = {
 }
 
 
-@pytest.mark.parametrize("what", BLOCKED)
-async def test_where_a_stray_is_in_the_way_it_is_renamed_and_never_overwritten(what: str) -> None:
+@pytest.mark.parametrize("operation", BLOCKED)
+async def test_stray_blocking_new_entry_is_renamed_not_overwritten(operation: str) -> None:
     async with unified() as bench:
         await bench.mkdir("d")
         await bench.write("f", b"F")
@@ -193,7 +193,7 @@ async def test_where_a_stray_is_in_the_way_it_is_renamed_and_never_overwritten(w
         for gate in bench.gates:
             await put(bench, gate, "stray")
             strays.append(await gate.lookup(bench.call, Loc(parent=ROOT_GFID, name=b"stray")))
-        await BLOCKED[what](bench)
+        await BLOCKED[operation](bench)
         assert "stray" in await bench.tree()
         for number, (stray, store) in enumerate(zip(strays, bench.disks.children, strict=True)):
             paths = [path for path, item in store.image().items() if item.gfid == stray.iatt.gfid]
@@ -201,7 +201,7 @@ async def test_where_a_stray_is_in_the_way_it_is_renamed_and_never_overwritten(w
         assert [text for text in breaches(bench.disks) if "stray.from" not in text and "/stray:" not in text] == []
 
 
-async def test_a_directory_with_a_stray_file_in_it_is_not_removed_anywhere() -> None:
+async def test_stray_file_makes_rmdir_fail_on_all_children() -> None:
     async with unified() as bench:
         gfid = await bench.mkdir("d")
         call = bench.requesting()
@@ -211,7 +211,7 @@ async def test_a_directory_with_a_stray_file_in_it_is_not_removed_anywhere() -> 
         assert await bench.tree() == {"d": None}
 
 
-async def test_a_stray_file_of_the_same_name_on_another_child_does_not_hide_the_file() -> None:
+async def test_stray_with_same_name_does_not_hide_real_file() -> None:
     async with unified() as bench:
         await bench.write("a", b"real")
         await put(bench, bench.gates[1], "a")
@@ -225,10 +225,10 @@ async def test_a_stray_file_of_the_same_name_on_another_child_does_not_hide_the_
 # --- the namespace is lost -----------------------------------------------------------------------------------------
 
 
-async def test_an_empty_namespace_over_children_that_hold_something_is_refused_and_nothing_is_lost() -> None:
+async def test_empty_namespace_over_populated_children_is_refused() -> None:
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
-        await filled(bench)
+        await populate(bench)
     disks.namespace = MemoryStore()
     before = [store.image() for store in disks.children]
     steps: tuple[Callable[[Bench], Awaitable[object]], ...] = (
@@ -247,7 +247,7 @@ async def test_an_empty_namespace_over_children_that_hold_something_is_refused_a
     assert [store.image() for store in disks.children] == before
 
 
-async def test_a_lost_namespace_is_noticed_also_when_the_filled_child_comes_later() -> None:
+async def test_lost_namespace_is_detected_when_populated_child_connects_late() -> None:
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
         await bench.write("a", b"x")
@@ -258,7 +258,7 @@ async def test_a_lost_namespace_is_noticed_also_when_the_filled_child_comes_late
         assert await error_of(bench.entries()) == errno.EIO
 
 
-async def test_an_empty_volume_is_no_lost_namespace() -> None:
+async def test_empty_volume_is_not_mistaken_for_lost_namespace() -> None:
     async with unified() as bench:
         assert (await bench.top.lookup(bench.call, ROOT_LOC)).iatt.is_dir
         await bench.write("a", b"")
@@ -266,7 +266,7 @@ async def test_an_empty_volume_is_no_lost_namespace() -> None:
         assert (await bench.top.lookup(bench.call, ROOT_LOC)).iatt.is_dir
 
 
-async def test_a_damaged_intent_is_eio() -> None:
+async def test_lookup_with_corrupt_intent_fails_with_eio() -> None:
     async with unified() as bench:
         await bench.write("a", b"x")
         gfid = (await bench.find("a")).gfid

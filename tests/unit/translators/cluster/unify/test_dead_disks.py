@@ -1,4 +1,4 @@
-"""A disk of a pool dies under a program: each system call there is EIO, and the next health check is far off."""
+"""A disk of a pool fails under a running client: every system call returns EIO, long before the next health check."""
 
 import errno
 import os
@@ -20,25 +20,25 @@ pytestmark = pytest.mark.anyio
 FILES = [f"{number:02}" for number in range(40)]
 
 
-class Dying(SickDisk):
+class DyingDisk(SickDisk):
     dead: Path | None = None
 
     def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
         if self.dead is not None and name not in ("close", "dup"):
-            for place in (*args[:1], *(value for key, value in more.items() if key.endswith("dir_fd"))):
-                if _path_of(place).is_relative_to(self.dead):
+            for target in (*args[:1], *(value for key, value in more.items() if key.endswith("dir_fd"))):
+                if _path_of(target).is_relative_to(self.dead):
                     raise OSError(errno.EIO, os.strerror(errno.EIO))
         return call(*args, **more)
 
 
-def _path_of(place: object) -> Path:
+def _path_of(target: object) -> Path:
     with suppress(OSError, TypeError):
-        return Path(os.path.realpath(f"/proc/self/fd/{place}" if isinstance(place, int) else os.fsdecode(place)))
+        return Path(os.path.realpath(f"/proc/self/fd/{target}" if isinstance(target, int) else os.fsdecode(target)))
     return Path("/")
 
 
 async def many_new_files(vol: Any) -> None:
-    """The one that meets the dead disk may fail: it may have been made there."""
+    """Create many files. The first create on the dead disk may fail, because its outcome is unknown."""
     failed = 0
     for name in FILES:
         try:
@@ -57,8 +57,8 @@ CHANGES: dict[str, tuple[Callable[[Any], Awaitable[object]], list[str]]] = {
 
 
 @pytest.mark.parametrize(("change", "names"), CHANGES.values(), ids=CHANGES.keys())
-async def test_programs_go_on_at_once_and_the_disk_follows_when_it_is_back(tmp_path: Path, change, names) -> None:
-    disk = Dying()
+async def test_pool_survives_disk_failure_and_heals_it_on_return(tmp_path: Path, change, names) -> None:
+    disk = DyingDisk()
     async with volgraph.open(top := pool(tmp_path, checks=3600), seams=seams_with(disk)) as vol:
         await vol.mkdir("/empty")
         await vol.mkdir("/full")
@@ -75,11 +75,11 @@ async def test_programs_go_on_at_once_and_the_disk_follows_when_it_is_back(tmp_p
         await admin_of(vol.graph).check()
         assert await admin_of(vol.graph).check() == []
         assert sorted(each.name for each in (tmp_path / "b").glob("[!.]*")) == names
-        folder = "moved" if "moved" in names else "full"
-        assert [await vol.read_text(f"/{folder}/{name}") for name in FILES] == FILES
+        directory = "moved" if "moved" in names else "full"
+        assert [await vol.read_text(f"/{directory}/{name}") for name in FILES] == FILES
 
 
-async def test_what_was_never_written_keeps_its_time_and_a_symlink_its_target(tmp_path: Path) -> None:
+async def test_empty_files_and_symlinks_keep_metadata_with_disk_offline(tmp_path: Path) -> None:
     async with volgraph.open(pool(tmp_path)) as vol:
         for name in FILES:
             await (await vol.open(f"/empty-{name}", "xb")).close()
@@ -88,7 +88,7 @@ async def test_what_was_never_written_keeps_its_time_and_a_symlink_its_target(tm
     (tmp_path / "b").rename(tmp_path / "away")
     async with volgraph.open(top := pool(tmp_path)) as vol:
         assert "b" in top.kept_out
-        for name, then in before.items():
+        for name, old in before.items():
             now = await vol.stat(f"/{name}", follow_symlinks=False)
-            assert (now.st_size, now.st_mtime) == (then.st_size, pytest.approx(then.st_mtime, abs=60))
+            assert (now.st_size, now.st_mtime) == (old.st_size, pytest.approx(old.st_mtime, abs=60))
         assert {await vol.readlink(f"/link-{name}") for name in FILES} == {"target"}

@@ -16,7 +16,7 @@ from volgraph.translators.cluster.unify import Unify
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
-async def test_files_go_to_one_child_after_the_other_and_directories_to_all() -> None:
+async def test_files_are_placed_round_robin_and_directories_everywhere() -> None:
     async with unified(3) as bench:
         await bench.mkdir("d")
         for number in range(6):
@@ -30,11 +30,8 @@ async def test_files_go_to_one_child_after_the_other_and_directories_to_all() ->
 
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("children", [2, 32])
-async def test_what_a_new_file_and_a_free_name_cost_whatever_the_number_of_children(
-    children: int, shared: bool
-) -> None:
-    """The benchmark of a create counts the same fops. Disks that others can change, too, need locks, and the intent on
-    the object itself."""
+async def test_create_and_negative_lookup_cost_is_independent_of_child_count(children: int, shared: bool) -> None:
+    """The create benchmark counts the same fops. Shared disks also need locks, and an intent on the object."""
     async with unified(children, plan=Plan(shared=shared)) as bench:
         await bench.write("first", b"")  # the free space is known from here on
         bench.plan.seen.clear()
@@ -54,7 +51,7 @@ async def test_what_a_new_file_and_a_free_name_cost_whatever_the_number_of_child
         ]
 
 
-async def test_symlinks_and_special_files_are_on_one_child_with_a_stand_in_of_their_kind() -> None:
+async def test_symlinks_and_fifos_are_stored_on_one_child() -> None:
     async with unified() as bench:
         await bench.symlink("some/where", "s")
         await bench.mkfifo("p")
@@ -65,7 +62,7 @@ async def test_symlinks_and_special_files_are_on_one_child_with_a_stand_in_of_th
         assert breaches(bench.disks) == []
 
 
-async def test_a_lookup_shows_mode_and_owner_of_the_namespace_and_size_of_the_holder() -> None:
+async def test_stat_combines_namespace_mode_with_data_child_size() -> None:
     async with unified() as bench:
         await bench.write("f", b"12345")
         for store in (*bench.disks.children, bench.disks.namespace):
@@ -82,7 +79,7 @@ async def test_a_lookup_shows_mode_and_owner_of_the_namespace_and_size_of_the_ho
         assert [(each.size, stat.S_IMODE(each.mode)) for each in shown if each is not None] == [(5, 0o600)] * 4
 
 
-async def test_a_listing_comes_with_the_sizes_of_the_holders() -> None:
+async def test_readdirp_returns_sizes_from_data_children() -> None:
     async with unified(3) as bench:
         for number in range(200):
             await bench.write(f"f{number:03}", b"x" * number)
@@ -94,7 +91,7 @@ async def test_a_listing_comes_with_the_sizes_of_the_holders() -> None:
         assert [iatt.size for name, iatt in sorted(entries.items()) if iatt and iatt.is_file] == list(range(200))
 
 
-async def test_names_without_attributes_come_from_the_namespace() -> None:
+async def test_plain_readdir_lists_entries_and_releases_fd() -> None:
     async with unified() as bench:
         await bench.write("a", b"")
         fd = Fd(ROOT_GFID, is_dir=True)
@@ -105,7 +102,7 @@ async def test_names_without_attributes_come_from_the_namespace() -> None:
         assert fd.slots == {}
 
 
-async def test_create_without_o_excl_opens_what_is_there_on_its_holder() -> None:
+async def test_create_without_o_excl_opens_existing_file() -> None:
     async with unified() as bench:
         await bench.write("f", b"kept")
         fd = await bench.create("f", os.O_RDWR)
@@ -120,14 +117,14 @@ async def test_create_without_o_excl_opens_what_is_there_on_its_holder() -> None
         assert breaches(bench.disks) == []
 
 
-async def test_create_with_o_trunc_empties_what_is_there() -> None:
+async def test_create_with_o_trunc_truncates_existing_file() -> None:
     async with unified() as bench:
         await bench.write("f", b"a long text")
         await bench.write("f", b"short")
         assert await bench.read("f") == b"short"
 
 
-async def test_a_maker_without_a_gfid_is_refused_before_the_first_step() -> None:
+async def test_creation_without_requested_gfid_fails_with_einval() -> None:
     async with unified() as bench:
         for make in (
             bench.top.mkdir(bench.call, Loc(parent=ROOT_GFID, name=b"x"), 0o755, 0),
@@ -140,7 +137,7 @@ async def test_a_maker_without_a_gfid_is_refused_before_the_first_step() -> None
         assert await bench.tree() == {}
 
 
-async def test_xattrs_of_a_new_object_go_where_its_xattrs_live() -> None:
+async def test_initial_xattrs_go_to_data_child_or_namespace_by_type() -> None:
     async with unified() as bench:
         call = bench.requesting()
         marked = call.with_xdata({**(call.xdata or {}), "trusted.afr.x": bytes(11) + b"\1", "user.a": b"1"})
@@ -157,7 +154,7 @@ async def test_xattrs_of_a_new_object_go_where_its_xattrs_live() -> None:
         assert [store.image()["/d"].xattrs for store in bench.disks.children] == [{}, {}]
 
 
-async def test_xattrs_and_counters_of_a_file_live_on_its_holder_and_of_a_directory_on_the_namespace() -> None:
+async def test_file_xattrs_use_data_child_and_directory_xattrs_use_namespace() -> None:
     async with unified() as bench:
         one = bytes(11) + b"\1"
         await bench.write("f", b"")
@@ -175,9 +172,9 @@ async def test_xattrs_and_counters_of_a_file_live_on_its_holder_and_of_a_directo
         assert (list(names["/f"].xattrs), names["/d"].xattrs) == (own, {"user.k": b"v"})
         assert [len(store.marks()) for store in (*bench.disks.children, bench.disks.namespace)] == [1, 0, 1]
 
-        asking = bench.call.with_xdata({"trusted.afr.x": 12})
+        request = bench.call.with_xdata({"trusted.afr.x": 12})
         for path in ("f", "d"):
-            assert (await bench.top.lookup(asking, await bench.loc(path))).xdata == {"trusted.afr.x": one}
+            assert (await bench.top.lookup(request, await bench.loc(path))).xdata == {"trusted.afr.x": one}
             loc = Loc((await bench.find(path)).gfid)
             await bench.top.removexattr(bench.call, loc, "user.k")
             with pytest.raises(OSError) as caught:
@@ -185,7 +182,7 @@ async def test_xattrs_and_counters_of_a_file_live_on_its_holder_and_of_a_directo
             assert caught.value.errno == errno.ENODATA
 
 
-async def test_a_listing_answers_the_keys_asked_from_holder_and_namespace() -> None:
+async def test_readdirp_returns_requested_xattrs_of_files_and_directories() -> None:
     async with unified() as bench:
         await bench.write("f", b"")
         await bench.mkdir("d")
@@ -199,7 +196,7 @@ async def test_a_listing_answers_the_keys_asked_from_holder_and_namespace() -> N
         }
 
 
-async def test_fd_fops_go_to_the_holder_also_where_the_fd_is_anonymous() -> None:
+async def test_fd_fops_work_on_open_and_anonymous_fds() -> None:
     async with unified() as bench:
         await bench.write("f", b"hello")
         gfid = (await bench.find("f")).gfid
@@ -228,7 +225,7 @@ async def test_fd_fops_go_to_the_holder_also_where_the_fd_is_anonymous() -> None
         assert breaches(bench.disks) == []
 
 
-async def test_an_open_file_can_be_read_and_asked_after_its_last_name_is_gone() -> None:
+async def test_unlinked_open_file_supports_read_and_fstat() -> None:
     async with unified() as bench:
         await bench.write("f", b"still here")
         fd = await bench.open("f")
@@ -241,7 +238,7 @@ async def test_an_open_file_can_be_read_and_asked_after_its_last_name_is_gone() 
         assert breaches(bench.disks) == []
 
 
-async def test_copying_between_files_of_one_child_is_handed_down_and_between_two_is_exdev() -> None:
+async def test_copy_file_range_works_within_child_and_gives_exdev_across() -> None:
     async with unified() as bench:
         for name, data in (("a", b"from a"), ("b", b""), ("c", b"")):
             await bench.write(name, data)
@@ -253,7 +250,7 @@ async def test_copying_between_files_of_one_child_is_handed_down_and_between_two
         assert caught.value.errno == errno.EXDEV
 
 
-async def test_setattr_of_a_file_reaches_holder_and_stand_in_and_of_a_directory_all_copies() -> None:
+async def test_setattr_updates_namespace_and_all_children_holding_the_object() -> None:
     async with unified() as bench:
         await bench.write("f", b"x")
         await bench.mkdir("d")
@@ -269,7 +266,7 @@ async def test_setattr_of_a_file_reaches_holder_and_stand_in_and_of_a_directory_
         assert breaches(bench.disks) == []
 
 
-async def test_access_follows_the_namespace() -> None:
+async def test_access_checks_current_file_mode() -> None:
     async with unified() as bench:
         await bench.write("f", b"")
         await bench.chmod("f", 0o600)
@@ -281,7 +278,7 @@ async def test_access_follows_the_namespace() -> None:
             await bench.top.access(stranger, loc, 4)
 
 
-async def test_statfs_is_the_sum_over_the_children() -> None:
+async def test_statfs_sums_online_children() -> None:
     async with unified(3) as bench:
         alone = await bench.gates[0].statfs(bench.call, ROOT_LOC)
         whole = await bench.top.statfs(bench.call, ROOT_LOC)
@@ -290,10 +287,10 @@ async def test_statfs_is_the_sum_over_the_children() -> None:
         assert (await bench.top.statfs(bench.call, ROOT_LOC)).blocks == 2 * alone.blocks
 
 
-# --- what unify keeps for itself -----------------------------------------------------------------------------------
+# --- internal xattrs -------------------------------------------------------------------------------------------------
 
 
-async def test_the_intent_key_is_neither_shown_nor_taken_from_callers() -> None:
+async def test_intent_xattr_is_hidden_and_protected() -> None:
     async with unified() as bench:
         key, root = bench.top.members.keys.intent, Loc(ROOT_GFID)
         for refused in (
@@ -308,33 +305,33 @@ async def test_the_intent_key_is_neither_shown_nor_taken_from_callers() -> None:
         assert caught.value.errno == errno.ENODATA
 
 
-async def test_the_heal_index_of_the_namespace_alone_is_not_shown() -> None:
+async def test_namespace_heal_index_is_not_exposed() -> None:
     async with unified() as bench:
         with pytest.raises(OSError) as caught:
             await bench.top.getxattr(bench.call, ROOT_LOC, "glusterfs.xattrop_index_gfid")
         assert caught.value.errno == errno.ENODATA
-        asking = bench.call.with_xdata({"link-count": "glusterfs.xattrop_index_count"})
-        assert not (await bench.top.lookup(asking, ROOT_LOC)).xdata
+        request = bench.call.with_xdata({"link-count": "glusterfs.xattrop_index_count"})
+        assert not (await bench.top.lookup(request, ROOT_LOC)).xdata
 
 
-async def test_a_lookup_never_lets_a_brick_give_a_gfid_of_the_callers() -> None:
+async def test_lookup_does_not_forward_gfid_req_to_bricks() -> None:
     async with unified() as bench:
         seen: list[Xdata] = []
 
-        class Watch(Gate):
+        class LookupRecorder(Gate):
             def relay(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
                 if fop.__name__ == "lookup":
                     seen.append(args[0].xdata or {})
                 return super().relay(fop, *args, **kwargs)
 
         for gate in (bench.namespace, *bench.gates):
-            gate.__class__ = Watch
+            gate.__class__ = LookupRecorder
         await bench.write("f", b"")
         await bench.top.lookup(bench.requesting(), await bench.loc("f"))
         assert seen
         assert all("gfid-req" not in xdata for xdata in seen)
 
 
-def test_every_fop_is_answered_here_except_those_between_other_translators() -> None:
-    left_alone = {name for name in FOPS if getattr(Unify, name) is getattr(Translator, name)}
-    assert left_alone == {"ipc", "getspec"}
+def test_unify_implements_every_fop_except_ipc_and_getspec() -> None:
+    inherited = {name for name in FOPS if getattr(Unify, name) is getattr(Translator, name)}
+    assert inherited == {"ipc", "getspec"}

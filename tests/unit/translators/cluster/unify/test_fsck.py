@@ -1,4 +1,4 @@
-"""What `heal` finds in a unify, what it mends by itself, and what it does on request."""
+"""The consistency check of a unify: what it reports, what it repairs, and what it does only on request."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ CALL = Call(client="a person")
 
 
 async def write_on(node: Translator, parent: Gfid, name: str, data: bytes, gfid: Gfid) -> None:
-    """Put a file on a brick itself."""
+    """Create a file directly on a brick."""
     await node.mknod(CALL.with_xdata({"gfid-req": gfid}), Loc(parent=parent, name=name.encode()), 0o100640, 0, 0)
     await node.writev(CALL, Fd(gfid), data, 0)
 
 
-async def full_disk(store: MemoryStore, files: dict[str, bytes]) -> None:
-    """A disk that was full before: with directories and files of its own."""
+async def populate_disk(store: MemoryStore, files: dict[str, bytes]) -> None:
+    """Give a disk directories and files of its own, before it joins the pool."""
     async with Graph(Memory("m", store=store)) as graph:
         for path, data in files.items():
             parent = ROOT_GFID
@@ -38,25 +38,25 @@ async def full_disk(store: MemoryStore, files: dict[str, bytes]) -> None:
                 try:
                     parent = (await graph.top.lookup(CALL, loc)).iatt.gfid
                 except FileNotFoundError:
-                    making = CALL.with_xdata({"gfid-req": graph.seams.new_gfid()})
-                    parent = (await graph.top.mkdir(making, loc, 0o750, 0)).iatt.gfid
+                    create_call = CALL.with_xdata({"gfid-req": graph.seams.new_gfid()})
+                    parent = (await graph.top.mkdir(create_call, loc, 0o750, 0)).iatt.gfid
             await write_on(graph.top, parent, name, data, graph.seams.new_gfid())
 
 
-async def healed(bench: Bench, **how: object) -> list[Finding]:
-    return await find(bench.top, Checkable).check(**how)
+async def run_check(bench: Bench, **options: object) -> list[Finding]:
+    return await find(bench.top, Checkable).check(**options)
 
 
-async def test_where_all_is_well_nothing_is_found_and_nothing_changes() -> None:
+async def test_check_of_consistent_pool_finds_and_changes_nothing() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     before = [store.image() for store in (disks.namespace, *disks.children)]
     async with unified(disks=disks) as bench:
-        assert await healed(bench) == []
+        assert await run_check(bench) == []
     assert [store.image() for store in (disks.namespace, *disks.children)] == before
 
 
-async def test_a_stray_is_reported_and_adopted_on_request() -> None:
+async def test_stray_file_is_reported_and_adopted_on_request() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     async with unified(disks=disks) as bench:
@@ -67,55 +67,55 @@ async def test_a_stray_is_reported_and_adopted_on_request() -> None:
             Finding("stray", b"/on0", ("c1",), "another object has this name"),
             Finding("stray", b"/d/x", ("c1",)),
         ]
-        assert await healed(bench, change=False) == strays
-        assert await healed(bench) == strays
+        assert await run_check(bench, change=False) == strays
+        assert await run_check(bench) == strays
         assert await bench.tree() == ALL
-        assert await healed(bench, adopt=True, below=b"/d") == [Finding("adopted", b"/d/x", ("c1",))]
-        assert await healed(bench, adopt=True) == [
+        assert await run_check(bench, adopt=True, below=b"/d") == [Finding("adopted", b"/d/x", ("c1",))]
+        assert await run_check(bench, adopt=True) == [
             Finding("adopted", b"/on0", ("c1",), "as on0.from-c1, newer than the file that keeps the name")
         ]
         assert await bench.tree() == ALL | {"d/x": b"film", "on0.from-c1": b"other"}
-        assert await healed(bench) == []
+        assert await run_check(bench) == []
         assert breaches(disks) == []
 
 
-async def test_what_a_mirror_has_kept_beside_a_file_is_shown_by_every_heal() -> None:
+async def test_conflict_copy_on_child_is_adopted_automatically() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     async with unified(disks=disks) as bench:
         name = "on1.conflict-blue-2026-12-23.txt"
         await write_on(bench.gates[1], ROOT_GFID, name, b"other", bench.graph.seams.new_gfid())
-        assert await healed(bench, change=False) == [Finding("stray", f"/{name}".encode(), ("c1",))]
-        assert await healed(bench) == [Finding("adopted", f"/{name}".encode(), ("c1",))]
+        assert await run_check(bench, change=False) == [Finding("stray", f"/{name}".encode(), ("c1",))]
+        assert await run_check(bench) == [Finding("adopted", f"/{name}".encode(), ("c1",))]
         assert await bench.tree() == ALL | {name: b"other"}
         assert breaches(disks) == []
 
 
-async def test_a_file_keeps_its_ending_when_it_gets_another_name() -> None:
+async def test_stray_renamed_on_adoption_keeps_its_extension() -> None:
     disks = Disks.blank(2)
     async with unified(disks=disks, scheduler="most-free") as bench:
         await bench.write("a.jpg", b"1")
         other = 1 - bench.holders("a.jpg")[0]
         await write_on(bench.gates[other], ROOT_GFID, "a.jpg", b"2", bench.graph.seams.new_gfid())
-        await healed(bench, adopt=True)
+        await run_check(bench, adopt=True)
         assert await bench.tree() == {"a.jpg": b"1", f"a.from-c{other}.jpg": b"2"}
 
 
-async def test_a_lost_file_is_reported_with_its_size_until_it_is_removed() -> None:
+async def test_lost_file_is_reported_with_size_until_unlinked() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     disks.children[0].take_away(disks.children[0].root, b"on0", 0)
     async with unified(disks=disks) as bench:
-        assert await healed(bench) == [Finding("lost", b"/on0", note="3 bytes")]
+        assert await run_check(bench) == [Finding("lost", b"/on0", note="3 bytes")]
         await bench.unlink("on0")
-        assert await healed(bench) == []
+        assert await run_check(bench) == []
 
 
 @pytest.mark.parametrize(
-    ("meanwhile", "told"), [("a program writes the file anew", []), ("its disk goes away", ["failed"])]
+    ("meanwhile", "expected"), [("a client recreates the file", []), ("its disk goes offline", ["failed"])]
 )
-async def test_what_changes_before_the_name_of_a_lost_file_is_removed_counts(
-    monkeypatch: pytest.MonkeyPatch, meanwhile: str, told: list[str]
+async def test_discard_of_lost_file_yields_to_concurrent_recreate_or_outage(
+    monkeypatch: pytest.MonkeyPatch, meanwhile: str, expected: list[str]
 ) -> None:
     disks = Disks.blank(2)
     await filled(disks)
@@ -124,7 +124,7 @@ async def test_what_changes_before_the_name_of_a_lost_file_is_removed_counts(
         discard = ConsistencyCheck._discard
 
         async def later(self: ConsistencyCheck, gfid: Gfid, loc: Loc) -> bool:
-            if meanwhile == "its disk goes away":
+            if meanwhile == "its disk goes offline":
                 bench.gates[0].turn(False)
             else:
                 await bench.unlink("on0")
@@ -132,11 +132,11 @@ async def test_what_changes_before_the_name_of_a_lost_file_is_removed_counts(
             return await discard(self, gfid, loc)
 
         monkeypatch.setattr(ConsistencyCheck, "_discard", later)
-        assert [each.kind for each in await healed(bench, discard=True)] == told
+        assert [each.kind for each in await run_check(bench, discard=True)] == expected
         assert "on0" in await bench.entries()
 
 
-async def test_of_two_copies_with_the_same_bytes_one_goes_and_others_wait_for_a_person() -> None:
+async def test_identical_duplicate_is_removed_and_differing_one_is_reported() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     async with unified(disks=disks) as bench:
@@ -144,57 +144,57 @@ async def test_of_two_copies_with_the_same_bytes_one_goes_and_others_wait_for_a_
             above = (await bench.find("d")).gfid if "/" in name else ROOT_GFID
             await write_on(bench.gates[1], above, "on0", data, (file := await bench.find(name)).gfid)
             await bench.gates[1].setattr(CALL, Loc(file.gfid), NewAttributes(mode=file.mode & 0o777))
-        (double,) = await healed(bench)
+        (double,) = await run_check(bench)
         assert double == Finding("double", b"/d/on0", ("c0", "c1"), double.note)
         assert re.fullmatch(r"reads use the version on c0; c0: 5 bytes of [\d: -]+; c1: 7 bytes of .+", double.note)
         assert bench.holders("on0") == [0]
     async with unified(disks=disks) as bench:
         assert await bench.read("d/on0") == b"d/on0"
         assert [each.code for each in diagnose(bench.top)] == ["duplicate-files"]
-        assert await healed(bench, keep="c1", below=b"/d/on0") == []
+        assert await run_check(bench, keep="c1", below=b"/d/on0") == []
         assert await bench.read("d/on0") == b"differs"
-        assert await healed(bench) == []
+        assert await run_check(bench) == []
         assert bench.top.health == "up"
         assert breaches(disks) == []
 
 
-async def test_a_decision_about_one_file_removes_no_version_of_another() -> None:
+async def test_resolving_one_duplicate_leaves_other_duplicates_alone() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     async with unified(disks=disks) as bench:
         for name, above in (("on0", ROOT_GFID), ("d/on0", (await bench.find("d")).gfid)):
             await write_on(bench.gates[1], above, "on0", b"differs", (await bench.find(name)).gfid)
-        await healed(bench, keep="other")  # a child that has neither
+        await run_check(bench, keep="other")  # a child that has neither
         assert [bench.holders("on0"), bench.holders("d/on0")] == [[0, 1], [0, 1]]
-        await healed(bench, keep="c1", below=b"/on0")
+        await run_check(bench, keep="c1", below=b"/on0")
         assert [bench.holders("on0"), bench.holders("d/on0")] == [[1], [0, 1]]
 
 
-async def test_a_file_under_an_old_path_gets_the_right_one() -> None:
+async def test_check_moves_misplaced_file_to_its_namespace_path() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     async with unified(disks=disks) as bench:
         loc, old = await bench.loc("on1"), await bench.loc("d/strange")
         await bench.gates[1].rename(bench.call, loc, old)
         assert await bench.read("on1") == b"on1"
-        assert await healed(bench) == []
+        assert await run_check(bench) == []
         assert breaches(disks) == []
 
 
-async def test_labels_and_missing_directories_are_made() -> None:
+async def test_check_recreates_location_records_and_missing_directories() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     for inode in disks.namespace.inodes.values():
         inode.xattrs.pop("trusted.volgraph.one.label", None)
     disks.children[1].take_away(disks.children[1].root, b"empty", 0)
     async with unified(disks=disks) as bench:
-        assert await healed(bench) == []
+        assert await run_check(bench) == []
         assert breaches(disks) == []
     async with unified(disks=disks, off=[1]) as bench:
         assert (await bench.find("on1")).size == 3
 
 
-async def test_a_lost_namespace_is_built_anew_from_all_disks_and_not_from_some() -> None:
+async def test_namespace_rebuild_requires_all_disks_online() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     disks.namespace = MemoryStore()
@@ -202,20 +202,20 @@ async def test_a_lost_namespace_is_built_anew_from_all_disks_and_not_from_some()
         with pytest.raises(OSError, match="adopt"):
             await bench.entries()
         with pytest.raises(OSError, match="c1 is offline"):
-            await healed(bench, adopt=True)
+            await run_check(bench, adopt=True)
         assert list(disks.namespace.image()) == ["/"]
     async with unified(disks=disks) as bench:
-        assert {each.kind for each in await healed(bench, adopt=True)} == {"adopted"}
+        assert {each.kind for each in await run_check(bench, adopt=True)} == {"adopted"}
         assert await bench.tree() == ALL
         assert breaches(disks) == []
 
 
-async def test_disks_that_were_full_before_become_one_tree() -> None:
+async def test_adopt_merges_populated_disks_into_one_tree() -> None:
     disks = Disks.blank(3)
-    await full_disk(disks.children[0], {"films/a": b"A", "both": b"zero"})
-    await full_disk(disks.children[1], {"films/old/b": b"B", "both": b"one"})
+    await populate_disk(disks.children[0], {"films/a": b"A", "both": b"zero"})
+    await populate_disk(disks.children[1], {"films/old/b": b"B", "both": b"one"})
     async with unified(disks=disks) as bench:
-        await healed(bench, adopt=True)
+        await run_check(bench, adopt=True)
         assert await bench.tree() == {
             "films": None,
             "films/a": b"A",
@@ -224,60 +224,60 @@ async def test_disks_that_were_full_before_become_one_tree() -> None:
             "both": b"zero",
             "both.from-c1": b"one",
         }
-        assert await healed(bench) == []
+        assert await run_check(bench) == []
         assert breaches(disks) == []
 
 
-async def test_a_disk_that_is_away_makes_no_file_lost() -> None:
+async def test_check_does_not_report_offline_files_as_lost() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     async with unified(disks=disks, off=[1]) as bench:
-        assert await healed(bench) == []
+        assert await run_check(bench) == []
         assert sorted(await bench.entries()) == ["d", "empty", "on0", "on1"]
     async with unified(disks=disks) as bench:
         assert await bench.tree() == but()
 
 
-async def test_a_disk_that_is_empty_when_the_names_are_built_is_named_as_it_may_not_be_mounted() -> None:
+async def test_namespace_rebuild_reports_empty_disks_as_possibly_unmounted() -> None:
     disks = Disks.blank(3)
-    await full_disk(disks.children[0], {"film": b"1"})
-    await full_disk(right := MemoryStore(), {"song": b"2"})
+    await populate_disk(disks.children[0], {"film": b"1"})
+    await populate_disk(real_disk := MemoryStore(), {"song": b"2"})
     async with unified(disks=disks) as bench:
-        found = await healed(bench, adopt=True)
+        found = await run_check(bench, adopt=True)
         assert [(each.kind, each.children) for each in found] == [("empty", ("c1", "c2")), ("adopted", ("c0",))]
         assert not is_left(found)
-        assert await healed(bench, adopt=True) == []
+        assert await run_check(bench, adopt=True) == []
 
-    disks.children[1] = right  # it was not mounted then
+    disks.children[1] = real_disk  # it was not mounted then
     async with unified(disks=disks) as bench:
         assert await bench.tree() == {"film": b"1"}
         assert bench.top.members.quarantined == {"c1": Quarantine(Cause.BLANK)}
         await bench.top.accept("c1")
-        await healed(bench, adopt=True)
+        await run_check(bench, adopt=True)
         assert await bench.tree() == {"film": b"1", "song": b"2"}
 
 
-async def test_a_lost_namespace_is_not_built_while_a_disk_is_unmounted() -> None:
+async def test_namespace_rebuild_is_refused_while_disk_is_unmounted() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     disks.namespace = MemoryStore()
-    right, disks.children[1] = disks.children[1], MemoryStore()
+    real_disk, disks.children[1] = disks.children[1], MemoryStore()
     for _ in range(2):
         async with unified(disks=disks) as bench:
             with pytest.raises(OSError, match="c1 is quarantined"):
-                await healed(bench, adopt=True)
+                await run_check(bench, adopt=True)
             assert list(disks.children[1].image()) == ["/"]
 
-    disks.children[1] = right
+    disks.children[1] = real_disk
     async with unified(disks=disks) as bench:
-        await healed(bench, adopt=True)
+        await run_check(bench, adopt=True)
         assert await bench.tree() == ALL
         assert bench.top.members.quarantined == {}
 
 
-async def test_all_names_of_a_hard_linked_file_are_adopted_also_in_several_directories() -> None:
+async def test_adopt_adds_all_hard_links_across_directories() -> None:
     disks = Disks.blank(2)
-    await full_disk(disks.children[0], {"a/z/one": b"1"})
+    await populate_disk(disks.children[0], {"a/z/one": b"1"})
     async with Graph(Memory("m", store=disks.children[0])) as graph:
         parent = ROOT_GFID
         for name in (b"a", b"z", b"one"):
@@ -285,34 +285,34 @@ async def test_all_names_of_a_hard_linked_file_are_adopted_also_in_several_direc
         await graph.top.link(CALL, Loc(parent), Loc(parent=ROOT_GFID, name=b"two"))
         await graph.top.link(CALL, Loc(parent), Loc(parent=above, name=b"three"))
     async with unified(disks=disks) as bench:
-        assert {each.path for each in await healed(bench, adopt=True) if each.kind == "adopted"} == {
+        assert {each.path for each in await run_check(bench, adopt=True) if each.kind == "adopted"} == {
             *(b"/a", b"/a/z", b"/a/z/one", b"/a/z/three", b"/two")
         }
         assert await bench.tree() == {"a": None, "a/z": None, "a/z/one": b"1", "a/z/three": b"1", "two": b"1"}
-        assert await healed(bench) == []
+        assert await run_check(bench) == []
         assert breaches(disks) == []
 
 
-async def test_a_further_name_that_a_person_has_made_on_a_disk_is_a_stray() -> None:
+async def test_out_of_band_hard_link_is_reported_as_stray() -> None:
     disks = Disks.blank(2)
     await filled(disks)
     async with unified(disks=disks) as bench:
         await bench.gates[0].link(bench.call, await bench.loc("on0"), await bench.loc("d/again"))
         for change in (False, True):
-            assert await healed(bench, change=change) == [
+            assert await run_check(bench, change=change) == [
                 Finding("stray", b"/d/again", ("c0",), "a hard link to a file in the volume")
             ]
-        assert await healed(bench, adopt=True) == [Finding("adopted", b"/d/again", ("c0",))]
+        assert await run_check(bench, adopt=True) == [Finding("adopted", b"/d/again", ("c0",))]
         assert await bench.read("d/again") == b"on0"
         assert breaches(disks) == []
 
 
-async def test_a_directory_gets_another_name_where_a_file_has_its_own() -> None:
+async def test_adopted_directory_is_renamed_if_file_has_its_name() -> None:
     disks = Disks.blank(2)
-    await full_disk(disks.children[0], {"x": b"1"})
-    await full_disk(disks.children[1], {"x/y": b"2"})
+    await populate_disk(disks.children[0], {"x": b"1"})
+    await populate_disk(disks.children[1], {"x/y": b"2"})
     async with unified(disks=disks) as bench:
-        assert await healed(bench, adopt=True) == [
+        assert await run_check(bench, adopt=True) == [
             Finding("adopted", b"/x", ("c0",)),
             Finding("adopted", b"/x", ("c1",), "as x.from-c1"),
             Finding("adopted", b"/x.from-c1/y", ("c1",)),
@@ -321,7 +321,7 @@ async def test_a_directory_gets_another_name_where_a_file_has_its_own() -> None:
         assert breaches(disks) == []
 
 
-def test_of_many_findings_some_are_named_and_the_others_counted() -> None:
+def test_findings_beyond_limit_are_summarized_as_count() -> None:
     found = [Finding("adopted", b"/%d" % number, ("a",)) for number in range(1000)]
     assert list(found_lines(found, SpecWords("pool.vol"), limit=2)) == [
         "adopted      /0  on a",

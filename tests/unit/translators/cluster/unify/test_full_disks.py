@@ -1,4 +1,4 @@
-"""One disk is full: only what is on it, or has to go there, is refused."""
+"""One disk is full: only operations that need space on it fail."""
 
 import errno
 
@@ -14,8 +14,8 @@ from volgraph.translators import Memory, Unify
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
-class Full:
-    """The disk takes no new name."""
+class FullChild:
+    """Fails every fop that adds an entry on one child with ENOSPC."""
 
     def __init__(self, gate: Gate, monkeypatch: pytest.MonkeyPatch) -> None:
         self.on, do = True, Gate._now
@@ -28,19 +28,19 @@ class Full:
         monkeypatch.setattr(Gate, "_now", now)
 
 
-async def emptied(bench: Bench, full: Full) -> None:
-    """Somebody makes room, and the disks are looked at again."""
+async def free_space(bench: Bench, full: FullChild) -> None:
+    """Free space on the disk, and reconnect it so that unify probes it again."""
     full.on = False
     bench.gates[1].turn(False)
     bench.gates[1].turn(True)
     await bench.settled()
 
 
-async def test_directories_are_made_and_moved_while_one_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_mkdir_and_directory_rename_succeed_with_one_disk_full(monkeypatch: pytest.MonkeyPatch) -> None:
     async with unified(3, scheduler="most-free") as bench:
         await bench.mkdir("old")
         await bench.write("old/f", b"text")
-        full = Full(bench.gates[1], monkeypatch)
+        full = FullChild(bench.gates[1], monkeypatch)
         await bench.mkdir("2025")
         await bench.mkdir("2025/may")
         await bench.rename("old", "new")
@@ -48,20 +48,20 @@ async def test_directories_are_made_and_moved_while_one_disk_is_full(monkeypatch
 
         assert sorted(await bench.entries()) == ["2025", "new"]
         assert await bench.read("new/f") == b"text"
-        await emptied(bench, full)
+        await free_space(bench, full)
         for path in ("2025", "2025/may", "new"):
             await bench.find(path)
         assert breaches(bench.disks) == []
 
 
-async def test_no_disk_has_room_for_a_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_mkdir_fails_with_enospc_when_every_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     async with unified(1) as bench:
-        Full(bench.gates[0], monkeypatch)
+        FullChild(bench.gates[0], monkeypatch)
         assert await error_of(bench.mkdir("d")) == errno.ENOSPC
         assert await bench.entries() == {}
 
 
-async def test_a_disk_without_room_for_a_directory_says_so_and_can_be_drained() -> None:
+async def test_disk_too_full_for_mkdir_reports_enospc_and_can_drain() -> None:
     disks = [Memory("a"), Memory("b")]
     pool = Unify("pool", disks, namespace=Memory("names"))
     async with volgraph.open(pool) as vol:
@@ -69,7 +69,7 @@ async def test_a_disk_without_room_for_a_directory_says_so_and_can_be_drained() 
         await pool.drain("b")
         await vol.write_bytes("/old/on-a", b"text")
         await pool.undo_drain("b")
-        disks[0].mkdir = lambda *args: _no_room()
+        disks[0].mkdir = lambda *args: _enospc()
         disks[0].statfs = lambda *args: _all_used(disks[1], *args)
         await vol.mkdir("/new")
         for change in (vol.rename, vol.link):
@@ -80,7 +80,7 @@ async def test_a_disk_without_room_for_a_directory_says_so_and_can_be_drained() 
         assert await vol.read_bytes("/new/old/on-a") == b"text"
 
 
-async def _no_room() -> None:
+async def _enospc() -> None:
     raise fail(errno.ENOSPC)
 
 

@@ -1,4 +1,4 @@
-"""A disk or a namespace that is an older state of itself is not used, and neither is a second copy of one mirror."""
+"""Unify refuses a rolled-back disk or namespace, and a second replica of the same mirror."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ from volgraph.translators.cluster.unify.generation import FIRST_SECONDS, Generat
 from volgraph.translators.cluster.unify.maintenance.fsck import ConsistencyCheck
 
 
-def brick(folder: Path, name: str) -> Posix:
-    (folder / name).mkdir(exist_ok=True)
-    return Posix(name, directory=str(folder / name))
+def brick(root: Path, name: str) -> Posix:
+    (root / name).mkdir(exist_ok=True)
+    return Posix(name, directory=str(root / name))
 
 
-def pool(folder: Path, *children: str | Afr) -> Unify:
+def pool(root: Path, *children: str | Afr) -> Unify:
     """`*.a` goes to the first child, `*.b` to the second."""
-    disks = [brick(folder, each) if isinstance(each, str) else each for each in children or "ab"]
+    disks = [brick(root, each) if isinstance(each, str) else each for each in children or "ab"]
     cases = f"*.a:{disks[0].name};*.b:{disks[1].name}"
-    return Unify("pool", disks, namespace=brick(folder, "names"), scheduler="switch", cases=cases)
+    return Unify("pool", disks, namespace=brick(root, "names"), scheduler="switch", cases=cases)
 
 
-def mirror_of_members(folder: Path, names: str) -> Afr:
-    return Afr("mirror", [brick(folder, name) for name in names])
+def mirror_of_members(root: Path, names: str) -> Afr:
+    return Afr("mirror", [brick(root, name) for name in names])
 
 
 async def write(spec: Unify | Afr, **files: bytes) -> None:
@@ -53,13 +53,13 @@ async def adopt(spec: Unify) -> None:
         await admin_of(vol.graph).check(adopt=True)
 
 
-def backup(folder: Path, name: str) -> None:
-    subprocess.run(["cp", "-a", folder / name, folder / "other"], check=True)
+def backup(root: Path, name: str) -> None:
+    subprocess.run(["cp", "-a", root / name, root / "other"], check=True)
 
 
-def swap(folder: Path, name: str) -> None:
+def swap(root: Path, name: str) -> None:
     for old, new in ((name, "between"), ("other", name), ("between", "other")):
-        (folder / old).rename(folder / new)
+        (root / old).rename(root / new)
 
 
 async def assert_namespace_is_refused(spec: Unify) -> None:
@@ -72,7 +72,7 @@ async def assert_namespace_is_refused(spec: Unify) -> None:
 
 
 @pytest.mark.anyio
-async def test_a_disk_from_a_backup_is_not_read_until_a_person_accepts_it(tmp_path: Path) -> None:
+async def test_restored_disk_is_quarantined_until_accepted(tmp_path: Path) -> None:
     await write(pool(tmp_path), x_a=b"a", x_b=b"old")
     backup(tmp_path, "b")
     await write(pool(tmp_path), x_b=b"new")
@@ -103,7 +103,7 @@ async def with_old_namespace(tmp_path: Path) -> None:
 
 
 @pytest.mark.anyio
-async def test_a_namespace_from_a_backup_is_refused_and_can_be_built_anew(tmp_path: Path) -> None:
+async def test_restored_namespace_is_refused_and_can_be_rebuilt(tmp_path: Path) -> None:
     await with_old_namespace(tmp_path)
     await assert_namespace_is_refused(pool(tmp_path))
 
@@ -114,7 +114,7 @@ async def test_a_namespace_from_a_backup_is_refused_and_can_be_built_anew(tmp_pa
 
 
 @pytest.mark.anyio
-async def test_an_old_namespace_that_a_person_has_emptied_is_built_anew(tmp_path: Path) -> None:
+async def test_restored_namespace_can_be_rebuilt_once_emptied(tmp_path: Path) -> None:
     await with_old_namespace(tmp_path)
     (tmp_path / "names" / "x.a").unlink()
     await adopt(pool(tmp_path))
@@ -124,7 +124,7 @@ async def test_an_old_namespace_that_a_person_has_emptied_is_built_anew(tmp_path
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("mirrored", [False, True])
-async def test_a_lost_namespace_that_turns_up_again_removes_nothing(tmp_path: Path, mirrored: bool) -> None:
+async def test_superseded_namespace_is_refused_and_removes_nothing(tmp_path: Path, mirrored: bool) -> None:
     def spec() -> Unify:
         return pool(tmp_path, *(mirror_of_members(tmp_path, "ac") if mirrored else "a", "b"))
 
@@ -146,7 +146,7 @@ async def test_a_lost_namespace_that_turns_up_again_removes_nothing(tmp_path: Pa
 
 
 @pytest.mark.anyio
-async def test_a_backup_of_all_disks_is_a_whole_volume(tmp_path: Path) -> None:
+async def test_backup_of_all_disks_opens_as_healthy_volume(tmp_path: Path) -> None:
     (tmp_path / "now").mkdir()
     await write(pool(tmp_path / "now"), x_b=b"old")
     backup(tmp_path, "now")
@@ -156,7 +156,7 @@ async def test_a_backup_of_all_disks_is_a_whole_volume(tmp_path: Path) -> None:
 
 
 @pytest.mark.anyio
-async def test_a_disk_of_a_volume_that_has_come_further_can_be_added(tmp_path: Path) -> None:
+async def test_foreign_disk_with_higher_generation_can_be_added(tmp_path: Path) -> None:
     (tmp_path / "far").mkdir()
     for _ in range(3):
         await write(pool(tmp_path / "far"), y_b=b"far")
@@ -169,7 +169,7 @@ async def test_a_disk_of_a_volume_that_has_come_further_can_be_added(tmp_path: P
 
 
 @pytest.mark.anyio
-async def test_two_copies_of_a_mirror_are_not_adopted_as_two_disks(tmp_path: Path) -> None:
+async def test_two_replicas_of_one_mirror_are_not_adopted_separately(tmp_path: Path) -> None:
     await write(mirror_of_members(tmp_path, "ab"), photo=b"twice")
     async with volgraph.open(pool(tmp_path, *"abc")) as vol:
         with pytest.raises(OSError, match=r"b is quarantined: .* same mirror as a"):
@@ -184,7 +184,7 @@ async def test_two_copies_of_a_mirror_are_not_adopted_as_two_disks(tmp_path: Pat
 
 
 @pytest.mark.anyio
-async def test_the_second_copy_is_kept_out_if_it_is_added_later(tmp_path: Path) -> None:
+async def test_second_replica_of_mirror_added_later_is_quarantined(tmp_path: Path) -> None:
     await write(mirror_of_members(tmp_path, "ab"), photo=b"twice")
     await adopt(pool(tmp_path, "b", "c"))
     async with volgraph.open(pool(tmp_path, *"abc")) as vol:
@@ -194,7 +194,7 @@ async def test_the_second_copy_is_kept_out_if_it_is_added_later(tmp_path: Path) 
 
 
 @pytest.mark.anyio
-async def test_a_disk_that_another_was_copied_onto_keeps_its_own_files(tmp_path: Path) -> None:
+async def test_disk_overlaid_with_clone_keeps_own_files_after_accept(tmp_path: Path) -> None:
     await write(pool(tmp_path), x_a=b"on a", y_b=b"only on b")
     subprocess.run(["cp", "-a", "--remove-destination", f"{tmp_path}/a/.", tmp_path / "b"], check=True)
     async with volgraph.open(pool(tmp_path)) as vol:
@@ -212,7 +212,7 @@ async def test_a_disk_that_another_was_copied_onto_keeps_its_own_files(tmp_path:
 
 
 @pytest.mark.anyio
-async def test_a_second_route_to_one_disk_is_not_accepted_as_a_copy_of_it(tmp_path: Path) -> None:
+async def test_accept_refuses_second_route_to_same_disk(tmp_path: Path) -> None:
     await write(pool(tmp_path), x_a=b"on a")
     a = brick(tmp_path, "a")
     async with volgraph.open(Unify("pool", [a, Translator("b", [a])], namespace=brick(tmp_path, "names"))) as vol:
@@ -223,7 +223,7 @@ async def test_a_second_route_to_one_disk_is_not_accepted_as_a_copy_of_it(tmp_pa
 
 
 @pytest.mark.parametrize("fate", ["die", "refuse", "lose", "down"])
-def test_a_milestone_that_is_cut_off_makes_nothing_look_old(fate: str) -> None:
+def test_interrupted_generation_advance_quarantines_nothing(fate: str) -> None:
     async def cut_at(at: int) -> bool:
         disks, plan = Disks.blank(2), Plan(fate=fate, armed=False)
         async with unified(disks=disks) as bench:
@@ -243,8 +243,8 @@ def test_a_milestone_that_is_cut_off_makes_nothing_look_old(fate: str) -> None:
     assert at > 10
 
 
-def test_a_milestone_follows_soon_on_a_change_after_a_quiet_time() -> None:
-    """Until then a backup from any day of that time would pass for the disk of today."""
+def test_generation_advances_soon_after_change_following_idle_period() -> None:
+    """Until it does, any backup from the idle period would pass for the current disk."""
 
     async def main() -> list[int]:
         numbers = []
@@ -262,7 +262,7 @@ def test_a_milestone_follows_soon_on_a_change_after_a_quiet_time() -> None:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("restored", [False, True])
-async def test_an_old_disk_is_named_when_a_lost_namespace_is_built_anew(
+async def test_namespace_rebuild_warns_about_restored_disk(
     tmp_path: Path, restored: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     await write(pool(tmp_path), x_a=b"a", x_b=b"old")
@@ -278,21 +278,21 @@ async def test_an_old_disk_is_named_when_a_lost_namespace_is_built_anew(
 # --- a restored disk has old names -----------------------------------------------------------------------------------
 
 
-def on_disk(folder: Path) -> set[str]:
-    paths = (str(path.relative_to(folder)) for path in folder.rglob("*"))
+def on_disk(root: Path) -> set[str]:
+    paths = (str(path.relative_to(root)) for path in root.rglob("*"))
     return {path for path in paths if not path.startswith(".glusterfs")}
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("edited", [True, False])
-async def test_an_old_copy_under_an_old_name_becomes_a_file_of_its_own(tmp_path: Path, edited: bool) -> None:
+async def test_stale_copy_under_old_name_is_adopted_as_separate_file(tmp_path: Path, edited: bool) -> None:
     await write(pool(tmp_path), scan_b=b"first")
     backup(tmp_path, "b")
-    today = b"second" if edited else b"first"
+    current = b"second" if edited else b"first"
     async with volgraph.open(spec := pool(tmp_path)) as vol:
         await vol.rename("scan.b", "final.a")
         assert (await spec.balance()).files == 1
-        await vol.write_bytes("final.a", today)
+        await vol.write_bytes("final.a", current)
     swap(tmp_path, "b")
     before = (tmp_path / "b/scan.b").stat()
     async with volgraph.open(pool(tmp_path)) as vol:
@@ -304,14 +304,14 @@ async def test_an_old_copy_under_an_old_name_becomes_a_file_of_its_own(tmp_path:
         after = await vol.stat("scan.b")
         assert (after.st_mode, after.st_mtime_ns, after.st_nlink) == (before.st_mode, before.st_mtime_ns, 1)
         await vol.write_bytes("scan.b", b"another one")
-        assert await vol.read_bytes("final.a") == today
+        assert await vol.read_bytes("final.a") == current
         assert not await admin_of(vol.graph).check()
     assert on_disk(tmp_path / "b") == {"scan.b"}
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(("old", "link"), [("x.b", "y.b"), ("y.b", "x.b"), ("x.b", "d/y.b")])
-async def test_a_decision_about_a_double_counts_for_all_its_names(tmp_path: Path, old: str, link: str) -> None:
+async def test_resolving_duplicate_applies_to_all_its_hard_links(tmp_path: Path, old: str, link: str) -> None:
     async with volgraph.open(pool(tmp_path)) as vol:
         await vol.mkdir("d")
         await vol.write_bytes(old, b"first")
@@ -333,8 +333,8 @@ async def test_a_decision_about_a_double_counts_for_all_its_names(tmp_path: Path
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("seed", range(8))
-async def test_a_restored_disk_gets_its_directories_to_their_present_places(tmp_path: Path, seed: int) -> None:
-    chance = random.Random(seed)
+async def test_check_moves_restored_disks_directories_to_current_paths(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
     async with volgraph.open(pool(tmp_path)) as vol:
         for path in ("p", "q", "p/q", "p/q/r", "q/r"):
             await vol.mkdir(path)
@@ -344,23 +344,23 @@ async def test_a_restored_disk_gets_its_directories_to_their_present_places(tmp_
     async with volgraph.open(pool(tmp_path)) as vol:
         for _ in range(30):
             directories = sorted(on_disk(tmp_path / "a"))
-            new = f"{chance.choice(['', *directories])}/{chance.choice('pqr')}"
+            new = f"{rng.choice(['', *directories])}/{rng.choice('pqr')}"
             with suppress(OSError):
                 if not await vol.exists(new):
-                    await (vol.mkdir(new) if chance.random() < 0.1 else vol.rename(chance.choice(directories), new))
-    today = on_disk(tmp_path / "b")
+                    await (vol.mkdir(new) if rng.random() < 0.1 else vol.rename(rng.choice(directories), new))
+    current = on_disk(tmp_path / "b")
     swap(tmp_path, "b")
-    assert on_disk(tmp_path / "b") != today
+    assert on_disk(tmp_path / "b") != current
     async with volgraph.open(pool(tmp_path)) as vol:
         await admin_of(vol.graph).accept("b")
         assert not await admin_of(vol.graph).check()
-    assert on_disk(tmp_path / "b") == today
+    assert on_disk(tmp_path / "b") == current
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("newer", ["disk", "mirror"])
 @pytest.mark.parametrize(("inbox", "keep"), [("m", "z"), ("z", "m")])
-async def test_a_namespace_is_built_from_the_newer_disks(tmp_path: Path, newer: str, inbox: str, keep: str) -> None:
+async def test_namespace_rebuild_prefers_newer_disks(tmp_path: Path, newer: str, inbox: str, keep: str) -> None:
     def spec() -> Unify:
         return pool(tmp_path, "a", "b" if newer == "disk" else mirror_of_members(tmp_path, "cd"))
 
@@ -385,7 +385,7 @@ async def test_a_namespace_is_built_from_the_newer_disks(tmp_path: Path, newer: 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("disk", ["with its files", "empty"])
-async def test_a_disk_that_has_become_a_copy_of_the_mirror_is_missed_no_more(tmp_path: Path, disk: str) -> None:
+async def test_disk_moved_into_child_mirror_is_not_reported_missing(tmp_path: Path, disk: str) -> None:
     await write(pool(tmp_path, mirror_of_members(tmp_path, "cd"), "b", "e"), x_a=b"a", x_b=b"b")
     if disk == "empty":
         shutil.rmtree(tmp_path / "b")
@@ -401,40 +401,39 @@ async def test_a_disk_that_has_become_a_copy_of_the_mirror_is_missed_no_more(tmp
 
 
 @pytest.mark.anyio
-async def test_a_folder_that_both_copies_of_a_mirror_have_got_alone_is_no_conflict(tmp_path: Path) -> None:
+async def test_directory_created_separately_on_both_replicas_is_no_conflict(tmp_path: Path) -> None:
     def spec() -> Unify:
         return pool(tmp_path, mirror_of_members(tmp_path, "cd"), "b")
 
     await write(spec(), x_a=b"x")
-    for away in "dc":
+    for offline in "dc":
         without = spec()
-        (tmp_path / away).rename(tmp_path / "away")
+        (tmp_path / offline).rename(tmp_path / "away")
         async with volgraph.open(without) as vol:
             await vol.makedirs("new", exist_ok=True)
-            await vol.write_bytes(f"new/without-{away}.a", b"")
-        (tmp_path / "away").rename(tmp_path / away)
+            await vol.write_bytes(f"new/without-{offline}.a", b"")
+        (tmp_path / "away").rename(tmp_path / offline)
     async with volgraph.open(spec()) as vol:
         assert (await vol.heal()).clean
         assert not await admin_of(vol.graph).check()
         assert sorted(await vol.listdir("new")) == ["without-c.a", "without-d.a"]
 
 
-async def on_both_disks_without_names(
-    folder: Path, make: Callable[[Volume], Awaitable[None]], change: Callable[[Volume], Awaitable[None]]
+async def duplicate_and_lose_namespace(
+    root: Path, make: Callable[[Volume], Awaitable[None]], change: Callable[[Volume], Awaitable[None]]
 ) -> None:
-    """What is made at `x.a` moves to b, and is changed there. Then a is restored and accepted, and the names are
-    lost."""
-    async with volgraph.open(pool(folder)) as vol:
+    """Create `x.a`, migrate it to b and change it there. Then restore and accept a, and delete the namespace."""
+    async with volgraph.open(pool(root)) as vol:
         await make(vol)
         await vol.rename("x.a", "x.b")
-    backup(folder, "a")
-    async with volgraph.open(spec := pool(folder)) as vol:
+    backup(root, "a")
+    async with volgraph.open(spec := pool(root)) as vol:
         await spec.balance()
         await change(vol)
-    swap(folder, "a")
-    async with volgraph.open(pool(folder)) as vol:
+    swap(root, "a")
+    async with volgraph.open(pool(root)) as vol:
         await admin_of(vol.graph).accept("a")
-    shutil.rmtree(folder / "names")
+    shutil.rmtree(root / "names")
 
 
 async def write_long_ago(vol: Volume) -> None:
@@ -449,38 +448,38 @@ async def replace(vol: Volume) -> None:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("change", [lambda vol: vol.write_bytes("x.b", b"new"), replace], ids=["edited", "replaced"])
-async def test_a_new_namespace_shows_the_later_file(tmp_path: Path, change) -> None:
-    await on_both_disks_without_names(tmp_path, write_long_ago, change)
+async def test_rebuilt_namespace_points_to_newer_duplicate(tmp_path: Path, change) -> None:
+    await duplicate_and_lose_namespace(tmp_path, write_long_ago, change)
     await adopt(pool(tmp_path))
     async with volgraph.open(pool(tmp_path)) as vol:
         assert await vol.read_bytes("x.b") == b"new"
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("what", ["mode or owner", "extended attributes"])
-async def test_a_double_with_other_attributes_is_left_to_a_person(tmp_path: Path, what: str) -> None:
+@pytest.mark.parametrize("difference", ["mode or owner", "extended attributes"])
+async def test_duplicate_with_differing_attributes_needs_operator_decision(tmp_path: Path, difference: str) -> None:
     async def change(vol: Volume) -> None:
-        await (vol.chmod("x.b", 0o600) if "mode" in what else vol.setxattr("x.b", "user.tag", b"1"))
+        await (vol.chmod("x.b", 0o600) if "mode" in difference else vol.setxattr("x.b", "user.tag", b"1"))
 
-    await on_both_disks_without_names(tmp_path, write_long_ago, change)
+    await duplicate_and_lose_namespace(tmp_path, write_long_ago, change)
     mode = (tmp_path / "b/x.b").stat().st_mode
     async with volgraph.open(pool(tmp_path)) as vol:
-        assert f"same contents, different {what}" in (await admin_of(vol.graph).check(adopt=True))[-1].note
+        assert f"same contents, different {difference}" in (await admin_of(vol.graph).check(adopt=True))[-1].note
         assert not await admin_of(vol.graph).check("x.b", keep="b")
         assert (await vol.stat("x.b")).st_mode == mode
-        assert await vol.listxattr("x.b") == ([] if "mode" in what else ["user.tag"])
+        assert await vol.listxattr("x.b") == ([] if "mode" in difference else ["user.tag"])
 
 
 @pytest.mark.anyio
-async def test_a_symlink_does_not_stay_on_two_disks(tmp_path: Path) -> None:
-    await on_both_disks_without_names(tmp_path, lambda vol: vol.symlink("there", "x.a"), lambda vol: vol.lstat("x.b"))
+async def test_adopt_removes_duplicate_symlink(tmp_path: Path) -> None:
+    await duplicate_and_lose_namespace(tmp_path, lambda vol: vol.symlink("there", "x.a"), lambda vol: vol.lstat("x.b"))
     assert on_disk(tmp_path / "a") == on_disk(tmp_path / "b") == {"x.b"}
     await adopt(pool(tmp_path))
     assert on_disk(tmp_path / "a") ^ on_disk(tmp_path / "b") == {"x.b"}
 
 
 @pytest.mark.anyio
-async def test_a_heal_that_is_broken_off_leaves_the_older_files_to_the_next(
+async def test_check_after_interrupted_check_still_reports_older_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await write(pool(tmp_path), x_b=b"old")

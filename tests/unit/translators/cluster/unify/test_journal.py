@@ -1,4 +1,4 @@
-"""A program that has the disks to itself writes its intents into a file of the namespace. Nobody sees that file."""
+"""A client with exclusive use of the disks journals its intents in a hidden file of the namespace."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 ONE, OTHER = Gfid(b"1" * 16), Gfid(b"2" * 16)
 HEAD_BYTES = 18
-"""Of a record: what stands before the intent."""
+"""The size of the header that precedes the intent in a record."""
 ON_DISK = f"/{JOURNAL.name.decode()}"
 
 
@@ -34,7 +34,7 @@ async def left_by_a_killed_client(disks: Disks) -> None:
     assert ON_DISK in disks.namespace.image()
 
 
-async def test_the_journal_is_there_while_a_program_changes_names_and_callers_do_not_see_it() -> None:
+async def test_journal_file_is_hidden_and_removed_at_shutdown() -> None:
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
         await bench.write("a", b"A")
@@ -48,7 +48,7 @@ async def test_the_journal_is_there_while_a_program_changes_names_and_callers_do
 
 
 @pytest.mark.parametrize("shared", [False, True])
-async def test_the_next_program_completes_what_a_killed_one_has_written_down(shared: bool) -> None:
+async def test_next_client_replays_journal_of_killed_client(shared: bool) -> None:
     disks = Disks.blank(2)
     await left_by_a_killed_client(disks)
     async with unified(disks=disks, plan=Plan(shared=shared)) as bench:
@@ -57,7 +57,7 @@ async def test_the_next_program_completes_what_a_killed_one_has_written_down(sha
         assert breaches(disks) == []
 
 
-async def test_a_record_of_which_only_a_part_is_written_does_not_count() -> None:
+async def test_partially_written_journal_record_is_discarded() -> None:
     async with unified() as bench:
         gate, journal = bench.namespace, bench.top.members.journal
         gate.writev = lambda call, fd, data, *rest: gate.child.writev(call, fd, data[: HEAD_BYTES + 2], *rest)
@@ -66,18 +66,18 @@ async def test_a_record_of_which_only_a_part_is_written_does_not_count() -> None
         assert not any(bench.disks.namespace.image()[ON_DISK].content[:HEAD_BYTES])
 
 
-async def test_a_record_that_a_loss_of_power_has_cut_short_is_no_intent() -> None:
+async def test_journal_record_torn_by_power_loss_is_ignored() -> None:
     disks = Disks.blank(2)
     await left_by_a_killed_client(disks)
     journal = disks.namespace.root.names[JOURNAL.name]
     whole = journal.contents.read(0, journal.contents.size)
-    journal.contents.write(HEAD_BYTES, bytes(len(whole) - HEAD_BYTES))  # zeros where the intent stood
+    journal.contents.write(HEAD_BYTES, bytes(len(whole) - HEAD_BYTES))  # zero the intent
     async with unified(disks=disks) as bench:
         await bench.unlink("a")  # a lost file by now
         assert await bench.tree() == {"b": b"B"}
 
 
-async def test_a_file_can_be_removed_though_the_namespace_is_full() -> None:
+async def test_unlink_succeeds_when_namespace_is_full() -> None:
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
         await bench.write("a", b"A")
@@ -91,7 +91,7 @@ async def test_a_file_can_be_removed_though_the_namespace_is_full() -> None:
 
 
 @pytest.mark.both_loops
-async def test_the_end_of_one_change_does_not_wipe_out_the_record_of_the_next() -> None:
+async def test_erasing_journal_record_does_not_clobber_concurrent_one() -> None:
     """Calls on a mirror may overtake each other."""
     for seed in range(20):
         async with unified() as bench:
@@ -105,8 +105,8 @@ async def test_the_end_of_one_change_does_not_wipe_out_the_record_of_the_next() 
             assert OTHER in contents.read(0, contents.size)
 
 
-async def test_new_files_that_are_refused_leave_nothing_in_the_journal() -> None:
-    """Else a user without rights could fill the disk of the namespace, and the memory."""
+async def test_denied_creates_do_not_grow_the_journal() -> None:
+    """Otherwise an unprivileged user could exhaust memory and the namespace's disk."""
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
         await bench.write("a", b"A")

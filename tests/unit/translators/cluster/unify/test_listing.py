@@ -1,4 +1,4 @@
-"""Where a listing of a unify takes the attributes of many files from."""
+"""How unify's readdirp collects the attributes of many files."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SIZES = {f"f{number:02}": number for number in range(FILES)}
 
 
 async def fill(bench: Bench, known: bool) -> None:
-    """`known`: the unify knows which child has which file."""
+    """Create the files. Unless `known`, clear the cache of their locations."""
     for name, size in SIZES.items():
         await bench.write(name, b"x" * size)
     await bench.mkdir("d")
@@ -37,17 +37,17 @@ async def sizes(bench: Bench) -> dict[str, int | None]:
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["known", "unknown"])
-async def test_many_files_cost_one_listing_of_each_child(known: bool) -> None:
+async def test_listing_shared_disks_costs_one_readdirp_per_child(known: bool) -> None:
     async with unified(CHILDREN, plan=Plan(shared=True)) as bench:
         await fill(bench, known)
         assert await sizes(bench) == SIZES
-        asked = [node for node, fop in bench.plan.seen if fop in ("lookup", "readdirp")]
-        assert sorted(asked) == ["c0", "c1", "c2", "names"]
+        queried = [node for node, fop in bench.plan.seen if fop in ("lookup", "readdirp")]
+        assert sorted(queried) == ["c0", "c1", "c2", "names"]
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["known", "unknown"])
-async def test_disks_of_the_programs_own_are_asked_for_each_file(known: bool) -> None:
-    """That takes less than a listing of each child."""
+async def test_listing_exclusive_disks_stats_each_file(known: bool) -> None:
+    """That is cheaper than listing each child."""
     async with unified(CHILDREN) as bench:
         await fill(bench, known)
         assert await sizes(bench) == SIZES
@@ -55,7 +55,7 @@ async def test_disks_of_the_programs_own_are_asked_for_each_file(known: bool) ->
 
 
 @pytest.mark.parametrize("shared", [False, True], ids=["alone", "shared"])
-async def test_in_a_directory_of_several_pages_each_file_is_asked_for_at_one_child(shared: bool) -> None:
+async def test_paged_listing_costs_one_child_fop_per_file(shared: bool) -> None:
     async with unified(CHILDREN, plan=Plan(shared=shared)) as bench:
         await fill(bench, known=False)
         for _ in range(3):
@@ -72,7 +72,7 @@ async def test_in_a_directory_of_several_pages_each_file_is_asked_for_at_one_chi
             assert found == SIZES
 
 
-async def test_a_listing_does_not_take_a_file_with_an_intent_for_settled() -> None:
+async def test_listing_does_not_cache_file_with_intent_as_settled() -> None:
     async with unified(CHILDREN) as bench:
         await fill(bench, known=True)
         members, gfids = bench.top.members, [(await bench.find(name)).gfid for name in ("f01", "f02")]
@@ -86,29 +86,29 @@ async def test_a_listing_does_not_take_a_file_with_an_intent_for_settled() -> No
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["known", "unknown"])
-async def test_of_a_child_that_is_down_there_are_names_without_attributes(known: bool) -> None:
+async def test_files_on_offline_child_are_listed_without_attributes(known: bool) -> None:
     async with unified(CHILDREN) as bench:
         await fill(bench, known)
         bench.gates[0].turn(False)
         assert await sizes(bench) == {name: size if size % CHILDREN else None for name, size in SIZES.items()}
 
 
-@pytest.mark.parametrize("labelled", [True, False], ids=["label", "no label"])
+@pytest.mark.parametrize("has_record", [True, False], ids=["location record", "no location record"])
 @pytest.mark.parametrize("same", [True, False], ids=["the same file", "another file"])
-async def test_of_a_name_that_two_children_have_the_label_tells_the_holder(same: bool, labelled: bool) -> None:
+async def test_listing_resolves_duplicate_name_by_location_record(same: bool, has_record: bool) -> None:
     async with unified(CHILDREN) as bench:
         await fill(bench, known=False)
         members, own = bench.top.members, (await bench.find("f03")).gfid
         gfid = own if same else Gfid(b"stray file".ljust(16))
-        if not labelled:
+        if not has_record:
             await members.namespace.removexattr(bench.call, Loc(own), members.keys.location)
         bench.top.members.inodes.clear()
         loc = Loc(parent=ROOT_GFID, name=b"f03")
         await bench.gates[1].mknod(bench.call.with_xdata({"gfid-req": gfid}), loc, stat.S_IFREG | 0o644, 0, 0)
-        assert await sizes(bench) == {**SIZES, "f03": None if same and not labelled else 3}
+        assert await sizes(bench) == {**SIZES, "f03": None if same and not has_record else 3}
 
 
-async def test_a_disk_that_is_kept_out_is_not_asked() -> None:
+async def test_listing_sends_no_fop_to_quarantined_disk() -> None:
     async with unified(CHILDREN) as bench:
         await fill(bench, known=False)
         bench.top.members.set_quarantined({"c0": Quarantine(Cause.REPLACED)})

@@ -1,4 +1,4 @@
-"""A unify knows its disks by their ids: an empty folder in the place of a disk is a disk that is away."""
+"""Unify identifies its disks by id, so an empty mount point counts as an offline disk."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 BLANK, REPLACED = Quarantine(Cause.BLANK), Quarantine(Cause.REPLACED)
 
 
-async def filled(disks: Disks) -> None:
+async def populate(disks: Disks) -> None:
     """`on0` is on the first child, `on1` on the second."""
     async with unified(disks=disks) as bench:
         await bench.mkdir("d")
@@ -33,25 +33,25 @@ async def filled(disks: Disks) -> None:
 
 
 def as_released(disks: Disks) -> Disks:
-    """The disks as the first release has left them: without ids."""
+    """Remove the ids, which the first release did not store."""
     for store in (disks.namespace, *disks.children):
         for key in [key for key in store.root.xattrs if key.startswith("trusted.volgraph.disk")]:
             del store.root.xattrs[key]
     return disks
 
 
-async def kept_out(bench: Bench) -> dict[str, Quarantine]:
-    """The reasons, after a first fop."""
+async def quarantined(bench: Bench) -> dict[str, Quarantine]:
+    """Run a first fop, and return the quarantined children with their causes."""
     await bench.entries()
     return bench.top.members.quarantined
 
 
-async def test_nothing_is_written_into_the_empty_mount_point_of_a_disk() -> None:
+async def test_empty_mount_point_is_quarantined_and_never_written() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
-    right, disks.children[1] = disks.children[1], MemoryStore()
+    await populate(disks)
+    real_disk, disks.children[1] = disks.children[1], MemoryStore()
     async with unified(disks=disks) as bench:
-        assert await kept_out(bench) == {"c1": BLANK}
+        assert await quarantined(bench) == {"c1": BLANK}
         for name in "xyz":
             await bench.write(name, b"")
         await bench.find("d")
@@ -61,30 +61,30 @@ async def test_nothing_is_written_into_the_empty_mount_point_of_a_disk() -> None
         assert bench.top.state is State.UP
         assert "accept SPEC c1" in bench.top.kept_out["c1"]
 
-    disks.children[1] = right
+    disks.children[1] = real_disk
     async with unified(disks=disks) as bench:
-        assert await kept_out(bench) == {}
+        assert await quarantined(bench) == {}
         assert await bench.read("on1") == b"on1"
         assert breaches(disks) == []
 
 
-async def test_a_disk_that_goes_while_the_volume_is_in_use_is_away_too() -> None:
+async def test_disk_unmounted_during_use_is_treated_as_offline() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate(disks)
     async with unified(disks=disks) as bench:
         assert await bench.read("on1") == b"on1"
         gate = bench.gates[1]
         gate.turn(False)
-        right, gate.child.store = gate.child.store, MemoryStore()
+        real_disk, gate.child.store = gate.child.store, MemoryStore()
         gate.turn(True)
         assert await error_of(bench.read("on1")) == errno.ENOTCONN
         gate.turn(False)
-        gate.child.store = right
+        gate.child.store = real_disk
         gate.turn(True)
         assert await bench.read("on1") == b"on1"
 
 
-async def test_with_no_disk_mounted_the_volume_is_down_and_says_why() -> None:
+async def test_volume_is_down_when_its_only_disk_is_blank() -> None:
     disks = Disks.blank(1)
     async with unified(disks=disks) as bench:
         await bench.mkdir("d")
@@ -92,12 +92,12 @@ async def test_with_no_disk_mounted_the_volume_is_down_and_says_why() -> None:
     async with unified(disks=disks) as bench:
         await error_of(bench.find("d"))
         await bench.top._refresh_members()
-        assert (bench.top.state, await kept_out(bench)) == (State.DOWN, {"c0": BLANK})
+        assert (bench.top.state, await quarantined(bench)) == (State.DOWN, {"c0": BLANK})
 
 
-async def test_a_person_accepts_a_blank_disk_and_its_directories_are_made() -> None:
+async def test_accepted_blank_disk_gets_directories_and_supersedes_old_one() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate(disks)
     old, disks.children[1] = disks.children[1], MemoryStore()
     async with unified(disks=disks) as bench:
         await bench.top.accept("c1")
@@ -105,40 +105,40 @@ async def test_a_person_accepts_a_blank_disk_and_its_directories_are_made() -> N
         assert list(disks.children[1].image()) == ["/", "/d"]
     disks.children[1] = old
     async with unified(disks=disks) as bench:
-        assert await kept_out(bench) == {"c1": REPLACED}
+        assert await quarantined(bench) == {"c1": REPLACED}
         await bench.top.accept("c1")
         assert await bench.read("on1") == b"on1"
 
 
-async def test_a_new_disk_in_the_spec_gets_files_at_once() -> None:
+async def test_disk_added_to_spec_gets_files_without_accept() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate(disks)
     disks.children.append(MemoryStore())
     async with unified(disks=disks) as bench:
-        assert await kept_out(bench) == {}
+        assert await quarantined(bench) == {}
         for name in "xyz":
             await bench.write(name, b"")
         assert any(bench.holders(name) == [2] for name in "xyz")
     disks.children[2] = MemoryStore()
     async with unified(disks=disks) as bench:
-        assert await kept_out(bench) == {"c2": BLANK}
+        assert await quarantined(bench) == {"c2": BLANK}
 
 
-async def test_disks_may_change_places_in_the_spec() -> None:
+async def test_disks_may_be_reordered_in_spec() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate(disks)
     disks.children.reverse()
     async with unified(disks=disks) as bench:
-        assert await kept_out(bench) == {}
+        assert await quarantined(bench) == {}
         assert await bench.read("on1") == b"on1"
 
 
 # --- volumes of the first release ------------------------------------------------------------------------------------
 
 
-async def test_a_volume_of_the_first_release_gets_its_ids_once_all_children_are_up() -> None:
+async def test_first_release_volume_gets_ids_once_all_children_online() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate(disks)
     as_released(disks)
     async with unified(disks=disks, off=[1]) as bench:
         assert await bench.read("on0") == b"on0"
@@ -147,25 +147,25 @@ async def test_a_volume_of_the_first_release_gets_its_ids_once_all_children_are_
         assert await bench.tree() == {"d": None, "on0": b"on0", "on1": b"on1"}
     disks.children[1] = MemoryStore()
     async with unified(disks=disks) as bench:
-        assert await kept_out(bench) == {"c1": BLANK}
+        assert await quarantined(bench) == {"c1": BLANK}
 
 
-async def test_a_volume_of_the_first_release_with_an_unmounted_disk_does_not_take_the_mount_point_for_it() -> None:
+async def test_first_release_volume_quarantines_empty_mount_point() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
-    right, disks.children[1] = as_released(disks).children[1], MemoryStore()
+    await populate(disks)
+    real_disk, disks.children[1] = as_released(disks).children[1], MemoryStore()
     async with unified(disks=disks) as bench:
-        assert await kept_out(bench) == {"c1": BLANK}
+        assert await quarantined(bench) == {"c1": BLANK}
         assert list(disks.children[1].image()) == ["/"]
-    disks.children[1] = right
+    disks.children[1] = real_disk
     async with unified(disks=disks) as bench:
-        assert await kept_out(bench) == {}
+        assert await quarantined(bench) == {}
         assert await bench.read("on1") == b"on1"
 
 
-async def test_callers_neither_see_nor_change_the_ids() -> None:
+async def test_disk_id_xattrs_are_hidden_and_protected() -> None:
     disks = Disks.blank(2)
-    await filled(disks)
+    await populate(disks)
     async with unified(disks=disks) as bench:
         await bench.find("d")
         members = bench.top.members
@@ -179,7 +179,7 @@ async def test_callers_neither_see_nor_change_the_ids() -> None:
             await bench.top.removexattr(bench.call, ROOT_LOC, members.keys.disk_list)
 
 
-# --- the verdict -----------------------------------------------------------------------------------------------------
+# --- comparing ids ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -200,11 +200,13 @@ async def test_callers_neither_see_nor_change_the_ids() -> None:
         ({"1": "a"}, {"b": "1", "a": ""}, IdComparison({}, {"1": "b"}, ["a"])),
     ],
 )
-def test_what_the_ids_say(known: dict[str, str], found: dict[str, str], wanted: IdComparison) -> None:
+def test_compare_ids_classifies_quarantined_renamed_and_new_disks(
+    known: dict[str, str], found: dict[str, str], wanted: IdComparison
+) -> None:
     assert compare_ids([Disk(id, name) for id, name in known.items()], found) == wanted
 
 
-def test_a_list_of_disks_reads_back_and_a_damaged_one_is_eio() -> None:
+def test_disk_list_round_trips_and_corrupt_list_gives_eio() -> None:
     disks = [Disk("0f", "a"), Disk("ff", "é")]
     assert decoded(encoded(disks)) == disks
     assert decoded(b"") is None
@@ -214,20 +216,22 @@ def test_a_list_of_disks_reads_back_and_a_damaged_one_is_eio() -> None:
         assert caught.value.errno == errno.EIO
 
 
-@pytest.mark.parametrize("then", [{}, {"c1": BLANK}])
-async def test_each_answer_is_its_childs_own_though_other_disks_are_kept_out_meanwhile(then: dict[str, str]) -> None:
+@pytest.mark.parametrize("new_quarantine", [{}, {"c1": BLANK}])
+async def test_outcomes_match_their_children_despite_concurrent_quarantine_change(
+    new_quarantine: dict[str, str],
+) -> None:
     async with unified(disks=Disks.blank(3)) as bench:
         await bench.entries()
         members = bench.top.members
         members.set_quarantined({"c0": BLANK})
-        asking = members.ask_children(Translator.lookup, members.own_call(), ROOT_LOC)
+        request = members.ask_children(Translator.lookup, members.own_call(), ROOT_LOC)
         lookup = bench.top.children[2].relay
 
         def meanwhile(*args: Any) -> Any:
-            members.set_quarantined(then)
+            members.set_quarantined(new_quarantine)
             return lookup(*args)
 
         bench.top.children[2].relay = meanwhile
-        outcomes = await asking
+        outcomes = await request
 
         assert [(each.child.name, each.ok) for each in outcomes] == [("c0", False), ("c1", True), ("c2", True)]

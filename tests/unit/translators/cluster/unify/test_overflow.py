@@ -51,7 +51,7 @@ def files_on(disk: Memory) -> list[str]:
 
 @pytest.mark.parametrize("slow", [False, True])
 @pytest.mark.parametrize("mode", ["wb", "ab"])
-async def test_a_growing_file_moves_and_other_descriptors_follow(slow: bool, mode: str) -> None:
+async def test_file_outgrowing_disk_migrates_and_open_fds_follow(slow: bool, mode: str) -> None:
     async with two_disks(slow) as (vol, a, b):
         async with vol.open("/f", mode) as writer, vol.open("/f") as reader:
             for at in range(0, len(DATA), 300_000):
@@ -61,7 +61,7 @@ async def test_a_growing_file_moves_and_other_descriptors_follow(slow: bool, mod
         assert "/.volgraph-moving" not in b.store.image()
 
 
-async def test_concurrent_writes_to_several_files_all_succeed() -> None:
+async def test_concurrent_writes_to_overflowing_files_all_succeed() -> None:
     async with two_disks(slow=True) as (vol, _, _):
         async with vol.open("/f", "wb") as f, vol.open("/g", "wb") as g, anyio.create_task_group() as group:
             for file in (f, g):
@@ -70,7 +70,7 @@ async def test_concurrent_writes_to_several_files_all_succeed() -> None:
         assert [await vol.read_bytes(name) == DATA for name in ("/f", "/g")] == [True, True]
 
 
-async def test_a_renamed_file_moves_with_its_links_and_attributes() -> None:
+async def test_renamed_file_overflows_with_its_links_and_attributes() -> None:
     async with two_disks() as (vol, a, b):
         await vol.makedirs("/d/e")
         async with vol.open("/f", "wb", 0o640) as file:
@@ -93,7 +93,7 @@ async def test_fallocate_moves_a_file_to_where_it_fits(before: bytes) -> None:
         assert await vol.read_bytes("/f") == before.ljust(8 * MIB, b"\0")
 
 
-async def test_cp_writes_nothing_to_a_disk_that_is_too_small(tmp_path: Path) -> None:
+async def test_copy_in_skips_disk_that_is_too_small(tmp_path: Path) -> None:
     (tmp_path / "large").write_bytes(DATA)
     async with two_disks() as (vol, a, b):
         a.writev = lambda *args: pytest.fail("written to the small disk")
@@ -102,7 +102,7 @@ async def test_cp_writes_nothing_to_a_disk_that_is_too_small(tmp_path: Path) -> 
         assert await vol.read_bytes("/f") == DATA
 
 
-async def test_a_file_that_fits_nowhere_stays() -> None:
+async def test_file_that_fits_nowhere_stays_and_gives_enospc() -> None:
     async with two_disks() as (vol, a, _), vol.open("/f", "wb") as file:
         await file.write(b"text")
         assert await error_of(file.allocate(0, 17 * MIB)) == errno.ENOSPC
@@ -114,13 +114,13 @@ async def test_a_file_that_fits_nowhere_stays() -> None:
     [{"scheduler": "switch", "cases": "*.jpg:a"}, {"scheduler": "rr", "read_only_subvolumes": ("b",)}],
     ids=["pattern", "read-only"],
 )
-async def test_a_file_moves_only_where_the_scheduler_allows(options: dict[str, Any]) -> None:
+async def test_overflow_obeys_scheduler_restrictions(options: dict[str, Any]) -> None:
     async with two_disks(**options) as (vol, _, b):
         assert await error_of(vol.write_bytes("/f.jpg", DATA)) == errno.ENOSPC
         assert files_on(b) == []
 
 
-async def test_a_file_does_not_move_to_fewer_replicas() -> None:
+async def test_overflow_does_not_move_file_to_fewer_replicas() -> None:
     single = Memory("single")
     mirror = Afr("mirror", [Memory(name, size_limit=2 * MIB) for name in "ab"])
     async with volgraph.open(pool_of(mirror, single)) as vol:
@@ -128,7 +128,7 @@ async def test_a_file_does_not_move_to_fewer_replicas() -> None:
         assert files_on(single) == []
 
 
-async def test_a_file_moves_from_one_mirror_to_another() -> None:
+async def test_file_overflows_from_one_mirror_to_another() -> None:
     small, large = ([Memory(f"{size}{n}", size_limit=size * MIB) for n in "ab"] for size in (2, 16))
     async with volgraph.open(pool_of(Afr("small", small), Afr("large", large))) as vol:
         await vol.write_bytes("/f", DATA)
@@ -136,7 +136,7 @@ async def test_a_file_moves_from_one_mirror_to_another() -> None:
         assert [files_on(disk) for disk in (*small, *large)] == [[], [], ["/f"], ["/f"]]
 
 
-async def test_a_failed_move_leaves_the_file_and_is_not_repeated_for_each_write() -> None:
+async def test_failed_overflow_keeps_file_and_is_not_retried_per_write() -> None:
     attempts = list[object]()
 
     def refuse(*args: object) -> None:

@@ -18,7 +18,7 @@ from volgraph.translators.storage.memory.inode import PAGE
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 GIB = 1 << 30
-ROOMS = [
+CANDIDATES = [
     Room("a", 1000 * GIB, 20 * GIB),
     Room("b", 1000 * GIB, 500 * GIB, near=False),
     Room("c", 1000 * GIB, 1000 * GIB, near=False),
@@ -28,23 +28,23 @@ DIRECTORY = bytes(16)
 
 
 def order(policy: Policy, name: bytes = b"f", directory: bytes = DIRECTORY, seed: int = 1) -> list[str]:
-    return [room.name for room in policy(ROOMS, name, directory, Random(seed))]
+    return [candidate.name for candidate in policy(CANDIDATES, name, directory, Random(seed))]
 
 
 def first_choices(policy: Policy, count: int = 3000) -> Counter[str]:
-    chance = Random(5)
-    return Counter(policy(ROOMS, b"f", DIRECTORY, chance)[0].name for _ in range(count))
+    rng = Random(5)
+    return Counter(policy(CANDIDATES, b"f", DIRECTORY, rng)[0].name for _ in range(count))
 
 
-def test_free_space_decides_how_often_a_child_comes_first() -> None:
-    """Of 3000 files each child gets its part of the free space: 39, 987 and 1974."""
+def test_free_scheduler_weights_children_by_free_space() -> None:
+    """The expected shares of 3000 files are 39, 987 and 1974."""
     chosen = first_choices(POLICIES["free"])
     assert 15 < chosen["a"] < 80
     assert 900 < chosen["b"] < 1080
     assert 1880 < chosen["c"] < 2060
 
 
-def test_the_other_policies() -> None:
+def test_rr_most_free_random_and_nufa_pick_expected_children() -> None:
     assert order(POLICIES["rr"]) == ["a", "b", "c"]
     assert order(POLICIES["most-free"]) == ["c", "b", "a"]
     assert min(first_choices(POLICIES["random"]).values()) > 900
@@ -52,11 +52,11 @@ def test_the_other_policies() -> None:
     assert first_choices(partial(near_first, ["c"])).keys() == {"c"}
 
 
-def test_a_directory_stays_together_and_directories_are_spread_by_the_size_of_the_children() -> None:
+def test_together_scheduler_groups_by_directory_weighted_by_disk_size() -> None:
     directories = [number.to_bytes(16, "big") for number in range(600)]
-    rooms = [Room("a", 100 * GIB), Room("b", 200 * GIB)]
+    candidates = [Room("a", 100 * GIB), Room("b", 200 * GIB)]
     chosen = Counter(
-        {policy(rooms, name, each, Random(seed))[0].name for seed, name in enumerate((b"f", b"g"))}.pop()
+        {policy(candidates, name, each, Random(seed))[0].name for seed, name in enumerate((b"f", b"g"))}.pop()
         for policy in (POLICIES["together"],)
         for each in directories
     )
@@ -64,7 +64,7 @@ def test_a_directory_stays_together_and_directories_are_spread_by_the_size_of_th
     assert 150 < chosen["a"] < 250
 
 
-def test_switch_sends_names_to_the_children_of_the_first_pattern_that_fits_and_to_no_others() -> None:
+def test_switch_scheduler_uses_only_children_of_first_matching_pattern() -> None:
     switch = partial(by_pattern, cases_of(" *.jpg:a ; *.j*:b,a;"))
     assert order(switch, b"x.jpg") == ["a"]
     assert sorted(order(switch, b"x.jxl")) == ["a", "b"]
@@ -74,12 +74,15 @@ def test_switch_sends_names_to_the_children_of_the_first_pattern_that_fits_and_t
 
 
 @pytest.mark.parametrize("name", POLICIES)
-def test_every_policy_puts_every_child_in_order(name: str) -> None:
-    for rooms in (ROOMS, ROOMS[:1], [Room("a"), Room("b")]):
-        assert sorted(POLICIES[name](rooms, b"f", DIRECTORY, Random(2)), key=lambda room: room.name) == rooms
+def test_every_scheduler_ranks_every_child(name: str) -> None:
+    for candidates in (CANDIDATES, CANDIDATES[:1], [Room("a"), Room("b")]):
+        assert (
+            sorted(POLICIES[name](candidates, b"f", DIRECTORY, Random(2)), key=lambda candidate: candidate.name)
+            == candidates
+        )
 
 
-class Declared:
+class FakeEntryPoint:
     """An entry point of another package."""
 
     value = "package:function"
@@ -91,12 +94,12 @@ class Declared:
         return self.function
 
 
-async def test_a_policy_of_another_package(monkeypatch: pytest.MonkeyPatch) -> None:
-    own: dict[str, Declared] = {
-        "last": Declared(lambda rooms, name, directory, chance: rooms[::-1]),
-        "broken": Declared(lambda rooms, name, directory, chance: 1 / 0),
-        "strange": Declared(lambda rooms, name, directory, chance: [Room("elsewhere")]),
-        "none": Declared(None),
+async def test_plugin_scheduler_is_used_and_its_bugs_become_errors(monkeypatch: pytest.MonkeyPatch) -> None:
+    own: dict[str, FakeEntryPoint] = {
+        "last": FakeEntryPoint(lambda candidates, name, directory, rng: candidates[::-1]),
+        "broken": FakeEntryPoint(lambda candidates, name, directory, rng: 1 / 0),
+        "strange": FakeEntryPoint(lambda candidates, name, directory, rng: [Room("elsewhere")]),
+        "none": FakeEntryPoint(None),
     }
     monkeypatch.setattr(policies, "_declared", lambda: own)
     async with unified(3, scheduler="last") as bench:
@@ -111,7 +114,7 @@ async def test_a_policy_of_another_package(monkeypatch: pytest.MonkeyPatch) -> N
             pass
 
 
-async def test_a_full_group_of_switch_is_enospc_though_another_child_has_room() -> None:
+async def test_full_switch_group_gives_enospc_despite_space_elsewhere() -> None:
     async with unified(scheduler="switch", cases="*.jpg:c0") as bench:
         await bench.write("a.jpg", b"x")
         fill(bench, 0, 0)
@@ -122,14 +125,14 @@ async def test_a_full_group_of_switch_is_enospc_though_another_child_has_room() 
 
 
 def fill(bench: Bench, number: int, left: int) -> None:
-    """Leave so many pages free on a child."""
+    """Leave `left` pages free on a child."""
     brick = bench.gates[number].child
     assert isinstance(brick, Memory)
     brick.store.pages = brick.size_limit // PAGE - left
 
 
 @pytest.mark.parametrize("scheduler", POLICIES)
-async def test_separate_commands_put_no_file_on_a_full_disk_and_none_fails(scheduler: str) -> None:
+async def test_short_lived_clients_never_pick_a_full_disk(scheduler: str) -> None:
     disks = Disks.blank(3)
     for number in range(10):
         async with unified(disks=disks, scheduler=scheduler, cases="*.jpg:c1") as bench:
@@ -138,7 +141,7 @@ async def test_separate_commands_put_no_file_on_a_full_disk_and_none_fails(sched
     assert list(disks.children[0].image()) == ["/"]
 
 
-async def test_files_are_made_while_all_disks_are_nearly_full_and_then_the_error_says_that_they_are_full() -> None:
+async def test_nearly_full_pool_accepts_files_until_enospc() -> None:
     async with unified(scheduler="free") as bench:
         for number in range(2):
             fill(bench, number, 2)
@@ -149,7 +152,7 @@ async def test_files_are_made_while_all_disks_are_nearly_full_and_then_the_error
 
 
 @pytest.mark.parametrize("scheduler", ["free", "most-free", "random", "together"])
-async def test_files_that_are_copied_one_after_the_other_fill_all_disks_and_none_fails(scheduler: str) -> None:
+async def test_sequential_copies_fill_all_disks_without_failure(scheduler: str) -> None:
     async with unified(scheduler=scheduler) as bench:
         for gate, pages in zip(bench.gates, (26, 62), strict=True):
             assert isinstance(gate.child, Memory)
@@ -161,6 +164,6 @@ async def test_files_that_are_copied_one_after_the_other_fill_all_disks_and_none
             bench.top.release(fd)
 
 
-def test_a_camera_writes_its_names_in_capital_letters() -> None:
+def test_switch_patterns_are_case_insensitive() -> None:
     assert order(partial(by_pattern, cases_of("*.jpg:b")), b"IMG_1.JPG")[0] == "b"
     assert order(partial(by_pattern, cases_of("*.JPG:b")), "été.jpg".encode())[0] == "b"

@@ -1,4 +1,4 @@
-"""cluster/unify as a spec writes it."""
+"""The options of cluster/unify in a spec."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def problems(text: str) -> list[tuple[int | None, str]]:
 
 
 @pytest.mark.anyio
-async def test_the_namespace_option_names_a_volume_which_is_started_and_told_of_its_parent() -> None:
+async def test_namespace_volume_is_linked_and_started() -> None:
     graph = link(parse(spec()))
     (top,) = graph.find(Unify)
     assert top.namespace is graph.node("names")
@@ -49,14 +49,14 @@ async def test_the_namespace_option_names_a_volume_which_is_started_and_told_of_
         assert top.namespace.state is State.UP
 
 
-def test_options_of_the_time_that_have_no_effect_are_warned_of() -> None:
+def test_legacy_options_without_effect_cause_warning() -> None:
     old = ("rr.limits.min-free-disk 5%", "rr.limits.min-disk-free 5%", "rr.refresh-interval 10", "inode-lru-limit 1000")
     graph = link(parse(spec("".join(f"option {each}\n" for each in (*old, "optimist on", "self-heal background")))))
     (warning,) = graph.warnings
     assert warning.split("'")[1::2] == [*(each.split()[0] for each in old), "optimist"]
 
 
-def test_the_namespace_must_be_given_and_be_no_subvolume() -> None:
+def test_namespace_is_required_and_must_not_be_a_subvolume() -> None:
     assert problems(spec(namespace="left")) == [(13, "the namespace is one of the subvolumes")]
     assert problems(spec().replace("option namespace names", "")) == [
         (11, "cluster/unify needs option 'namespace'"),
@@ -65,7 +65,7 @@ def test_the_namespace_must_be_given_and_be_no_subvolume() -> None:
     assert found == (13, "option 'namespace' refers to an unknown volume: 'nowhere'")
 
 
-def test_what_a_scheduler_needs_is_told_where_it_is_missing_or_wrong() -> None:
+def test_invalid_scheduler_options_are_reported_with_line_numbers() -> None:
     switch = "option scheduler switch\noption switch.case "
     assert problems(spec("option scheduler switch")) == [(14, "scheduler 'switch' needs option 'switch.case'")]
     assert problems(spec(f"{switch}*.jpg")) == [(15, "'*.jpg' is not of the form PATTERN:CHILD,...")]
@@ -74,13 +74,13 @@ def test_what_a_scheduler_needs_is_told_where_it_is_missing_or_wrong() -> None:
     assert link(parse(spec(f"{switch}*.jpg:left;*.mp3:left,right"))).warnings == []
 
 
-def test_alu_is_accepted_with_a_warning() -> None:
+def test_alu_scheduler_is_accepted_with_a_warning() -> None:
     (warning, ignored) = link(parse(spec("option scheduler alu\noption alu.order disk-usage"))).warnings
     assert "the same as 'free'" in warning + ignored
     assert "alu.order" in warning + ignored
 
 
-def test_read_only_children_are_read_as_a_list() -> None:
+def test_read_only_subvolumes_option_is_parsed_as_list() -> None:
     (top,) = link(parse(spec("option rr.read-only-subvolumes left"))).find(Unify)
     assert top.read_only_subvolumes == ("left",)
     found = problems(spec("option rr.read-only-subvolumes left,nowhere"))
@@ -88,6 +88,6 @@ def test_read_only_children_are_read_as_a_list() -> None:
 
 
 @pytest.mark.parametrize("pattern", ["photos/*", "*.jpg,*.png", "*.jpg, *.png", "*.jpg", "a,b*"])
-def test_a_pattern_that_fits_no_picture_gets_a_warning(pattern: str) -> None:
+def test_switch_pattern_with_slash_or_comma_list_causes_warning(pattern: str) -> None:
     pool = Unify("pool", [Memory("a"), Memory("b")], namespace=Memory("n"), scheduler="switch", cases=f"{pattern}:a")
     assert [pattern in each for each in pool.warnings()] == ([] if pattern in ("*.jpg", "a,b*") else [True])

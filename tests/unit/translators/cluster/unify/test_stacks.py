@@ -1,4 +1,4 @@
-"""Unify over mirrors, and mirrors over unify: what went down is healed when it is back."""
+"""Unify over mirrors, and mirrors over unify: a brick that was offline is healed when it returns."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ AFTER = {
 }
 
 
-async def test_the_same_tree_is_seen_through_both_stacks() -> None:
+async def test_mirror_over_unify_and_unify_over_mirror_show_same_tree() -> None:
     for stack in (mirror_of_unifies, unify_of_mirrors):
         async with stack() as (bench, _, _):
             await fill(bench)
@@ -115,7 +115,7 @@ async def test_the_same_tree_is_seen_through_both_stacks() -> None:
 
 
 @pytest.mark.parametrize("lost", ["right-names", "right-0", "right-1", "left-names", "left-0", "left-1"])
-async def test_a_mirror_of_unifies_goes_on_without_a_brick_and_is_equal_again_after_healing(lost: str) -> None:
+async def test_mirror_of_unifies_survives_brick_outage_and_heals(lost: str) -> None:
     async with mirror_of_unifies() as (bench, gates, mirror):
         await fill(bench)
         gates[lost].turn(False)
@@ -132,7 +132,7 @@ async def test_a_mirror_of_unifies_goes_on_without_a_brick_and_is_equal_again_af
 
 
 @pytest.mark.parametrize("lost", ["names-a", "first-b", "second-a"])
-async def test_a_unify_of_mirrors_goes_on_without_a_brick_and_its_copies_are_equal_again_after_healing(
+async def test_unify_of_mirrors_survives_brick_outage_and_heals(
     lost: str,
 ) -> None:
     async with unify_of_mirrors() as (bench, gates, mirrors):
@@ -152,7 +152,7 @@ async def test_a_unify_of_mirrors_goes_on_without_a_brick_and_its_copies_are_equ
         assert breaches(disks) == []
 
 
-async def test_a_mirror_hears_that_a_child_of_its_unify_is_back_and_heals_by_itself() -> None:
+async def test_background_heal_starts_when_brick_below_unify_reconnects() -> None:
     gates: Gates = {}
     unifies = [
         Unify(side, [brick(f"{side}-{child}", gates) for child in "01"], namespace=brick(f"{side}-names", gates))
@@ -166,12 +166,12 @@ async def test_a_mirror_hears_that_a_child_of_its_unify_is_back_and_heals_by_its
         await change(bench)
         gates["right-0"].turn(True)
         await top.crawler.rest()
-        await unifies[1]._refresh_members()  # it replays its backlog beside the heal
+        await unifies[1]._refresh_members()  # it replays its backlog concurrently with the heal
         assert without_placement(disks_of("left", gates)) == without_placement(disks_of("right", gates))
 
 
 @pytest.mark.parametrize("served", ["the bricks", "the unify"])
-async def test_unify_works_above_and_below_the_wire(served: str) -> None:
+async def test_unify_works_on_client_and_server_side(served: str) -> None:
     bricks = [Memory(name) for name in ("names", "left", "right")]
     exports: list[Translator] = list(bricks)
     if served == "the unify":
@@ -192,8 +192,8 @@ async def test_unify_works_above_and_below_the_wire(served: str) -> None:
     assert breaches(Disks(bricks[0].store, [brick.store for brick in bricks[1:]])) == []
 
 
-async def test_a_mirror_of_unifies_takes_a_lock_once_more_that_a_brick_below_has_forgotten() -> None:
-    """The unify stays up, so no event tells the afr that the brick has lost its locks. The fd tells it."""
+async def test_mirror_reacquires_lock_dropped_by_brick_below_unify() -> None:
+    """The unify stays up, so afr gets no event. It learns of the lost lock from the fd."""
     async with mirror_of_unifies() as (bench, gates, _):
         fd = await bench.create("f")
         await bench.top.writev(bench.call, fd, b"text", 0)
@@ -211,7 +211,7 @@ async def test_a_mirror_of_unifies_takes_a_lock_once_more_that_a_brick_below_has
             await bench.top.lk(bench.call.owned_by(b"another"), fd, LockCommand.SET, flock)
 
 
-async def test_what_was_locked_on_the_only_brick_of_a_unify_is_lost_with_it() -> None:
+async def test_lock_on_unreplicated_brick_is_lost_when_it_restarts() -> None:
     gates: Gates = {}
     top = Unify("one", [brick("0", gates), brick("1", gates)], namespace=brick("names", gates))
     async with Graph(top) as graph:
@@ -231,7 +231,7 @@ async def test_what_was_locked_on_the_only_brick_of_a_unify_is_lost_with_it() ->
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("stack", [mirror_of_unifies, unify_of_mirrors])
-async def test_files_move_between_mirrors_and_below_a_mirror_while_a_program_writes(
+async def test_drain_above_or_below_mirror_keeps_concurrent_writes(
     stack: Callable[[], AbstractAsyncContextManager[tuple[Paths, Gates, object]]],
 ) -> None:
     async with stack() as (bench, gates, _):

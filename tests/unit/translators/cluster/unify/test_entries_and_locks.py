@@ -1,4 +1,4 @@
-"""cluster/unify over memory bricks: names that are linked, moved and removed, and where locks are."""
+"""Link, rename, unlink and lock placement in a unify over memory bricks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from volgraph.translators.cluster.unify.leases import unlock_with_retry
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.both_loops]
 
 
-async def test_a_hard_link_stays_on_the_holder_of_the_file() -> None:
+async def test_hard_link_is_created_on_files_data_child() -> None:
     async with unified(3) as bench:
         await bench.write("a", b"x")
         await bench.write("b", b"y")
@@ -70,7 +70,7 @@ async def test_rename_of_directories_is_done_on_all_children() -> None:
         assert breaches(bench.disks) == []
 
 
-async def test_rename_onto_another_name_of_the_same_file_changes_nothing() -> None:
+async def test_rename_onto_hard_link_of_same_file_changes_nothing() -> None:
     async with unified() as bench:
         await bench.write("a", b"A")
         await bench.link("a", "b")
@@ -78,7 +78,7 @@ async def test_rename_onto_another_name_of_the_same_file_changes_nothing() -> No
         assert await bench.tree() == {"a": b"A", "b": b"A"}
 
 
-async def test_rename_of_the_wrong_kinds_is_refused_and_leaves_nothing_behind() -> None:
+async def test_rename_between_file_and_directory_fails_cleanly() -> None:
     async with unified() as bench:
         await bench.write("f", b"x")
         await bench.mkdir("d")
@@ -92,7 +92,7 @@ async def test_rename_of_the_wrong_kinds_is_refused_and_leaves_nothing_behind() 
         assert breaches(bench.disks) == []
 
 
-async def test_unlink_and_rmdir_refuse_the_other_kind_and_what_is_not_empty() -> None:
+async def test_unlink_and_rmdir_reject_wrong_type_and_nonempty_directory() -> None:
     async with unified() as bench:
         await bench.mkdir("d")
         await bench.write("d/f", b"x")
@@ -113,7 +113,7 @@ async def test_unlink_and_rmdir_refuse_the_other_kind_and_what_is_not_empty() ->
 # --- locks --------------------------------------------------------------------------------------------------------
 
 
-async def test_locks_of_a_file_are_on_its_holder_and_entry_locks_on_the_namespace() -> None:
+async def test_file_locks_use_data_child_and_directory_locks_use_namespace() -> None:
     async with unified() as bench:
         await bench.write("f", b"x")
         await bench.mkdir("d")
@@ -142,16 +142,16 @@ async def test_locks_of_a_file_are_on_its_holder_and_entry_locks_on_the_namespac
         await bench.top.finodelk(other, "dom", fd, LockCommand.SET, read)
 
 
-async def test_the_lock_on_a_name_shows_in_a_lookup_of_a_file() -> None:
+async def test_file_lookup_reports_entry_lock_in_parent() -> None:
     async with unified() as bench:
         await bench.write("f", b"x")
         await bench.top.entrylk(bench.call, "dom", ROOT_LOC, b"f", EntryLockCommand.TRY, LockType.WRITE)
-        asking = bench.call.with_xdata({"glusterfs.parent-entrylk": 0})
-        reply = await bench.top.lookup(asking, await bench.loc("f"))
+        request = bench.call.with_xdata({"glusterfs.parent-entrylk": 0})
+        reply = await bench.top.lookup(request, await bench.loc("f"))
         assert reply.xdata == {"glusterfs.parent-entrylk": 1}
 
 
-async def test_an_unlock_that_keeps_failing_is_logged_without_a_final_delay(caplog: pytest.LogCaptureFixture) -> None:
+async def test_persistently_failing_unlock_is_logged_without_final_delay(caplog: pytest.LogCaptureFixture) -> None:
     steps: list[object] = []
 
     async def sleep(seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""Files move from one child to another: what moves, what stays, and what a failure leaves."""
+"""File migration between children: what moves, what stays, and what a failure leaves behind."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from volgraph.translators.storage.memory.inode import PAGE
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 FAILURES_AT = {"die": 13, "down": 23, "lose": 29, "refuse": 31}
-"""Each way to fail is tried at every so many calls."""
+"""For each kind of fault, the interval between the calls at which it is injected."""
 
 
 async def fill(bench: Bench) -> dict[str, object]:
-    """Some of all that a child may have: on c0, as there is no other."""
+    """Create one object of each kind, and return the tree."""
     await bench.mkdir("d")
     await bench.write("f", b"F" * 5000)
     await bench.write("two", b"names")
@@ -35,7 +35,7 @@ async def fill(bench: Bench) -> dict[str, object]:
 
 
 async def with_second_disk(disks: Disks) -> None:
-    """Add a blank disk, and let the unify know it."""
+    """Add a blank disk to the pool."""
     disks.children.append(MemoryStore())
     async with unified(disks=disks) as bench:
         await bench.settled()
@@ -43,21 +43,20 @@ async def with_second_disk(disks: Disks) -> None:
 
 
 @pytest.mark.parametrize("fate", FAILURES_AT)
-async def test_a_mover_that_fails_at_any_call_loses_and_doubles_nothing(fate: str) -> None:
+async def test_drain_failing_at_sampled_calls_loses_and_duplicates_nothing(fate: str) -> None:
     await fail_at_every(FAILURES_AT[fate], fate)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("fate", FAILURES_AT)
-async def test_the_same_at_every_single_call(fate: str) -> None:
+async def test_drain_failing_at_every_call_loses_and_duplicates_nothing(fate: str) -> None:
     await fail_at_every(1, fate)
 
 
 async def fail_at_every(step: int, fate: str) -> None:
-    """Afterwards every file reads as before and can be written. The next drain completes the work, and leaves
-    nothing behind."""
-    struck, at = True, 0
-    while struck:
+    """Fail a drain at every `step`th call. Files must stay intact and writable, and the next drain must finish."""
+    injected, at = True, 0
+    while injected:
         disks, plan = Disks.blank(1), Plan(armed=False)
         async with unified(disks=disks) as bench:
             wanted = await fill(bench)
@@ -67,7 +66,7 @@ async def fail_at_every(step: int, fate: str) -> None:
             plan.at, plan.fate, plan.armed = at, fate, True
             with suppress(OSError):
                 await bench.top.drain("c0")
-            struck, plan.armed = len(plan.seen) > at, False
+            injected, plan.armed = len(plan.seen) > at, False
         async with unified(disks=disks) as bench:
             assert await bench.tree() == wanted, at
             await bench.write("f", b"new")
@@ -80,7 +79,7 @@ async def fail_at_every(step: int, fate: str) -> None:
     assert at > 100
 
 
-async def test_a_file_keeps_all_that_it_has() -> None:
+async def test_migration_preserves_mode_owner_times_and_xattrs() -> None:
     async with unified(2) as bench:
         await bench.write("f", b"F")
         loc = Loc((await bench.find("f")).gfid)
@@ -97,7 +96,7 @@ async def test_a_file_keeps_all_that_it_has() -> None:
         assert (await bench.top.getxattr(bench.call, loc, SIZE_KEY)).values == {SIZE_KEY: b"of a file in blocks"}
 
 
-async def test_a_long_file_with_holes_is_copied_whole_and_keeps_them() -> None:
+async def test_migration_preserves_contents_and_holes_of_sparse_file() -> None:
     async with unified(2) as bench:
         fd = await bench.create("f")
         for offset in (0, 5 << 20):
@@ -107,7 +106,7 @@ async def test_a_long_file_with_holes_is_copied_whole_and_keeps_them() -> None:
         assert bench.disks.children[1].pages < 600
 
 
-async def test_later_pass_copies_new_data_and_new_holes_without_filling_holes() -> None:
+async def test_later_copy_pass_applies_new_data_and_holes_sparsely() -> None:
     size, punched, written = 1 << 40, 5 << 30, 7 << 30
     async with unified(2) as bench:
         fd = await bench.create("f")
@@ -132,7 +131,7 @@ async def test_later_pass_copies_new_data_and_new_holes_without_filling_holes() 
         copy.close()
 
 
-async def test_a_file_that_a_program_has_locked_stays_until_it_is_unlocked() -> None:
+async def test_locked_file_is_not_migrated_until_unlocked() -> None:
     async with unified(2) as bench:
         fd = await bench.create("f")
         await bench.top.lk(bench.call, fd, LockCommand.SET, Flock(LockType.WRITE, 0, 10))
@@ -146,7 +145,7 @@ async def test_a_file_that_a_program_has_locked_stays_until_it_is_unlocked() -> 
 
 
 @pytest.mark.both_loops
-async def test_programs_that_wait_for_a_lock_hinder_no_mover_and_exclude_each_other_afterwards() -> None:
+async def test_lock_waiter_does_not_block_drain_and_stays_exclusive() -> None:
     disks = Disks.blank(2)
     async with clients(3, 1, disks) as (first, second, mover):
         fds = [await first.create("f")]
@@ -167,18 +166,18 @@ async def test_programs_that_wait_for_a_lock_hinder_no_mover_and_exclude_each_ot
         assert await error_of(first.top.lk(first.call, fds[0], LockCommand.SET, whole)) == errno.EAGAIN
 
 
-async def test_an_open_file_that_another_client_removes_after_its_move_shows_no_old_bytes() -> None:
+async def test_fd_gives_estale_after_other_client_migrates_and_unlinks() -> None:
     disks = Disks.blank(2)
-    async with clients(2, 1, disks) as (program, mover):
-        fd = await program.create("f")
-        await program.top.writev(program.call, fd, b"old", 0)
-        await mover.top.drain(f"c{program.holders('f')[0]}")
+    async with clients(2, 1, disks) as (client, mover):
+        fd = await client.create("f")
+        await client.top.writev(client.call, fd, b"old", 0)
+        await mover.top.drain(f"c{client.holders('f')[0]}")
         await mover.write("f", b"new")
         await mover.unlink("f")
-        assert await error_of(program.top.readv(program.call, fd, 10, 0)) == errno.ESTALE
+        assert await error_of(client.top.readv(client.call, fd, 10, 0)) == errno.ESTALE
 
 
-async def test_an_open_file_goes_on_after_its_program_has_removed_it() -> None:
+async def test_migrated_open_file_stays_usable_after_own_unlink() -> None:
     async with unified(2) as bench:
         fd = await bench.create("f")
         await bench.top.drain("c0")
@@ -187,7 +186,7 @@ async def test_an_open_file_goes_on_after_its_program_has_removed_it() -> None:
         assert bytes((await bench.top.readv(bench.call, fd, 10, 0)).data) == b"more"
 
 
-# --- disks that are full or away -------------------------------------------------------------------------------------
+# --- full and offline disks ------------------------------------------------------------------------------------------
 
 
 def leave_free(bench: Bench, number: int, pages: int) -> None:
@@ -196,7 +195,7 @@ def leave_free(bench: Bench, number: int, pages: int) -> None:
     brick.store.pages = brick.size_limit // PAGE - pages
 
 
-async def test_files_go_to_the_disk_that_has_room_and_stay_if_none_has() -> None:
+async def test_drain_picks_disk_with_space_or_reports_enospc() -> None:
     async with unified(3) as bench:
         await bench.write("big", b"x" * 5 * PAGE)
         leave_free(bench, 1, 2)
@@ -211,7 +210,7 @@ async def test_files_go_to_the_disk_that_has_room_and_stay_if_none_has() -> None
     assert breaches(bench.disks) == []
 
 
-async def test_a_disk_that_is_away_gets_nothing_and_one_that_is_drained_must_be_there() -> None:
+async def test_drain_skips_offline_target_and_requires_online_source() -> None:
     async with unified(3) as bench:
         for number in range(3):
             await bench.write(f"{number}", b"x")
@@ -223,7 +222,7 @@ async def test_a_disk_that_is_away_gets_nothing_and_one_that_is_drained_must_be_
         assert await bench.tree() == {"0": b"x", "1": b"x", "2": b"x"}
 
 
-async def test_a_drained_disk_gets_no_new_files_until_that_is_undone() -> None:
+async def test_drained_disk_gets_no_new_files_until_undone() -> None:
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
         await bench.top.drain("c0")
@@ -237,11 +236,11 @@ async def test_a_drained_disk_gets_no_new_files_until_that_is_undone() -> None:
         assert sorted(bench.holders("x") + bench.holders("y")) == [0, 1]
 
 
-# --- what the namespace and the disks disagree about -----------------------------------------------------------------
+# --- inconsistencies between the namespace and the disks -------------------------------------------------------------
 
 
-async def test_files_without_labels_move_too() -> None:
-    """As the first release made them."""
+async def test_drain_migrates_files_without_location_records() -> None:
+    """The first release wrote none."""
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
         wanted = await fill(bench)
@@ -255,7 +254,7 @@ async def test_files_without_labels_move_too() -> None:
     assert breaches(disks) == []
 
 
-async def test_an_old_copy_that_a_person_has_put_on_the_drained_disk_never_counts() -> None:
+async def test_stale_duplicate_on_drained_disk_does_not_replace_file() -> None:
     async with unified(2) as bench:
         await bench.write("f", b"right")
         gfid = (await bench.find("f")).gfid
@@ -268,7 +267,7 @@ async def test_an_old_copy_that_a_person_has_put_on_the_drained_disk_never_count
         assert await bench.read("f") == b"right"
 
 
-async def test_a_file_that_only_the_drained_disk_has_is_told() -> None:
+async def test_drain_reports_stray_file_as_unmoved() -> None:
     async with unified(2) as bench:
         await bench.mkdir("d")
         call = bench.call.with_xdata({"gfid-req": bench.graph.seams.new_gfid()})
@@ -281,7 +280,7 @@ async def test_a_file_that_only_the_drained_disk_has_is_told() -> None:
 # --- balance ---------------------------------------------------------------------------------------------------------
 
 
-async def test_balance_evens_out_how_full_the_disks_are() -> None:
+async def test_balance_equalizes_disk_usage() -> None:
     disks = Disks.blank(1)
     async with unified(disks=disks) as bench:
         for number in range(20):
@@ -309,7 +308,7 @@ async def test_balance_sends_files_to_the_disks_of_their_pattern() -> None:
         }
 
 
-async def test_a_copy_that_cannot_open_its_target_releases_the_source() -> None:
+async def test_migration_releases_source_fd_if_target_open_fails() -> None:
     def refuse(*args: object) -> None:
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 

@@ -1,4 +1,4 @@
-"""Two mirrors below a distribute have different files at one name: neither is lost, and none comes back."""
+"""Two mirrors below a distribute have different files with one name. Neither is lost or resurrected."""
 
 import errno
 from collections.abc import AsyncIterator
@@ -26,7 +26,7 @@ def anyio_backend() -> str:
 
 @asynccontextmanager
 async def two_pairs() -> AsyncIterator[tuple[Bench, volgraph.Volume, str]]:
-    """With a file whose name is hashed to the first pair."""
+    """Yield a distribute over two mirrors, with a file whose name hashes to the first."""
     async with over_mirrors([[MemoryStore(), MemoryStore()] for _ in range(2)]) as bench:
         await bench.mkdir("d")
         path = f"d/{next(await bench.names_for(0, 'd'))}"
@@ -35,13 +35,13 @@ async def two_pairs() -> AsyncIterator[tuple[Bench, volgraph.Volume, str]]:
 
 
 async def files(bench: Bench) -> dict[str, object]:
-    """What is in the directory. A kept version is called `kept`."""
+    """Return the directory's contents. A conflict copy has the key `kept`."""
     assert not breaches([pair[0] for pair in bench.disks])
     return {"kept" if is_conflict_copy(path.encode()) else path: text for path, text in (await bench.tree("d")).items()}
 
 
 @pytest.mark.parametrize("change", ["remove", "move", "replace"])
-async def test_the_hidden_file_is_kept_beside_when_the_name_changes(change: str, caplog) -> None:
+async def test_shadowed_duplicate_becomes_conflict_copy_on_unlink_or_rename(change: str, caplog) -> None:
     async with two_pairs() as (bench, vol, path):
         await Paths(bench.graph, bench.gates[1]).write(path, b"hidden")
         if change == "remove":
@@ -58,7 +58,7 @@ async def test_the_hidden_file_is_kept_beside_when_the_name_changes(change: str,
 
 
 @pytest.mark.parametrize("where", ["/", "/d"])
-async def test_a_comparison_finds_the_hidden_file(where: str) -> None:
+async def test_scrub_saves_shadowed_duplicate_as_conflict_copy(where: str) -> None:
     async with two_pairs() as (bench, vol, path):
         await Paths(bench.graph, bench.gates[1]).write(path, b"hidden")
 
@@ -70,18 +70,18 @@ async def test_a_comparison_finds_the_hidden_file(where: str) -> None:
 
 
 async def saved_twice(bench: Bench, path: str) -> None:
-    """Each server is away once. The first copy of the first pair gets a link file, and the second one a file."""
-    for away in (1, 0):
+    """Replace the file once without each server. The first pair gets a link file and a data file, one per replica."""
+    for offline in (1, 0):
         for pair in bench.gates:
-            pair.children[away].turn(False)
-        made = next(name for name in await bench.names_for(away, "d") if f"d/{name}" != path)
-        await bench.write(f"d/{made}", b"on pair %d" % away)
+            pair.children[offline].turn(False)
+        made = next(name for name in await bench.names_for(offline, "d") if f"d/{name}" != path)
+        await bench.write(f"d/{made}", b"on pair %d" % offline)
         await bench.rename(f"d/{made}", path)
         for pair in bench.gates:
-            pair.children[away].turn(True)
+            pair.children[offline].turn(True)
 
 
-async def test_a_link_file_in_conflict_is_not_taken_for_an_empty_version() -> None:
+async def test_conflicting_link_file_is_not_reported_as_empty_version() -> None:
     async with two_pairs() as (bench, vol, path):
         await saved_twice(bench, path)
 
@@ -96,7 +96,7 @@ async def test_a_link_file_in_conflict_is_not_taken_for_an_empty_version() -> No
 
 
 @pytest.mark.parametrize("source", ["00", "01"])
-async def test_both_saves_are_left_after_a_decision(source: str) -> None:
+async def test_resolving_link_file_conflict_keeps_both_versions(source: str) -> None:
     async with two_pairs() as (bench, vol, path):
         await saved_twice(bench, path)
         await vol.heal()
@@ -107,11 +107,11 @@ async def test_both_saves_are_left_after_a_decision(source: str) -> None:
         assert await files(bench) == {path: chosen, "kept": other}
 
 
-@pytest.mark.parametrize("place", [0, 1])
-async def test_a_caller_that_expects_an_older_file_changes_nothing(place: int) -> None:
+@pytest.mark.parametrize("child", [0, 1])
+async def test_unlink_or_rename_with_stale_gfid_fails_with_estale(child: int) -> None:
     async with two_pairs() as (bench, _, path):
         stale = Loc((await bench.find(path)).gfid, (await bench.find("d")).gfid, path[2:].encode())
-        await bench.write(made := next(await bench.names_for(place)), b"newer")
+        await bench.write(made := next(await bench.names_for(child)), b"newer")
         await bench.rename(made, path)
 
         assert await error_of(bench.top.unlink(bench.call, stale)) == errno.ESTALE

@@ -1,4 +1,4 @@
-"""What a cluster/unify may be made of, and what it keeps in memory."""
+"""Valid configurations of cluster/unify, and its inode cache."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from volgraph.translators.storage.memory import Memory
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
-def test_a_namespace_among_the_subvolumes_is_a_problem() -> None:
+def test_namespace_listed_as_subvolume_is_rejected() -> None:
     shared = Memory("m")
     found = Unify("u", [shared], namespace=shared).problems()
     assert [(option, message) for option, message, _ in found] == [
@@ -20,12 +20,12 @@ def test_a_namespace_among_the_subvolumes_is_a_problem() -> None:
     ]
 
 
-def test_an_unknown_scheduler_is_a_bad_value() -> None:
+def test_unknown_scheduler_raises_value_error() -> None:
     with pytest.raises(ValueError, match="is not one of free"):
         Unify("u", [Memory("m")], namespace=Memory("n"), scheduler="lottery")
 
 
-async def test_an_option_problem_keeps_a_graph_built_in_python_from_starting() -> None:
+async def test_invalid_option_prevents_python_built_graph_from_starting() -> None:
     with pytest.raises(ValueError, match="scheduler 'switch' needs"):
         async with Graph(Unify("u", [Memory("m")], namespace=Memory("n"), scheduler="switch")):
             pass
@@ -38,7 +38,7 @@ async def test_read_only_children_get_no_new_files() -> None:
         assert [bench.holders(name) for name in "abc"] == [[1], [1], [1]]
 
 
-def test_read_only_children_must_be_children_and_not_all_of_them() -> None:
+def test_read_only_subvolumes_must_be_proper_subset_of_children() -> None:
     def problems(names: str) -> list[str]:
         node = Unify("u", [Memory("m")], namespace=Memory("n"), read_only_subvolumes=tuple(names.split(",")))
         return [message for _, message, _ in node.problems()]
@@ -47,7 +47,7 @@ def test_read_only_children_must_be_children_and_not_all_of_them() -> None:
     assert problems("m") == ["leaves no child for new files"]
 
 
-async def test_what_is_known_of_objects_is_bounded_and_can_be_forgotten() -> None:
+async def test_forget_drops_cached_location_and_stat_still_works() -> None:
     async with unified() as bench:
         await bench.write("f", b"x")
         gfid: Gfid = (await bench.find("f")).gfid

@@ -1,4 +1,4 @@
-"""Clusters ask their bricks in the caller's name: what is refused is refused by all, and leaves nothing to heal."""
+"""Clusters pass the caller's credentials to their bricks, so all bricks deny alike and nothing needs healing."""
 
 import errno
 import os
@@ -14,21 +14,21 @@ from volgraph.translators import Afr, Memory, Unify
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-STRANGER = Call(1236, 2346, lk_owner=b"stranger")
+OTHER_USER = Call(1236, 2346, lk_owner=b"stranger")
 
 
-def kept_by_bricks() -> Iterable[Contract]:
+def brick_only_contracts() -> Iterable[Contract]:
     for_clusters = contracts(brick=False)
     return [contract for contract in permissions.contracts if contract not in for_clusters]
 
 
-@pytest.mark.parametrize("contract", kept_by_bricks(), ids=str)
-async def test_a_mirror_keeps_the_contracts_on_permissions_of_a_brick(contract: Contract) -> None:
+@pytest.mark.parametrize("contract", brick_only_contracts(), ids=str)
+async def test_mirror_satisfies_brick_permission_contracts(contract: Contract) -> None:
     await contract.prove(Afr("mirror", [Memory("a"), Memory("b")]))
 
 
 @pytest.mark.parametrize("kind", ["mirror", "unify"])
-async def test_what_bricks_refuse_leaves_no_marks_and_no_locks(kind: str) -> None:
+async def test_denied_fops_leave_no_pending_counters_or_locks(kind: str) -> None:
     bricks = [Memory("a"), Memory("b"), Memory("names")]
     top: Translator = Afr("mirror", bricks) if kind == "mirror" else Unify("all", bricks[:2], namespace=bricks[2])
     async with Graph(top) as graph:
@@ -37,16 +37,16 @@ async def test_what_bricks_refuse_leaves_no_marks_and_no_locks(kind: str) -> Non
         directory = await bench.directory(b"d")
         file = await bench.file(b"f", b"DATA", directory, mode=0o600)
         fd = bench.new_fd()
-        make = STRANGER.with_xdata({"gfid-req": bench.new_gfid()})
+        make = OTHER_USER.with_xdata({"gfid-req": bench.new_gfid()})
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
         await bench.refuses(errno.EACCES, top.create, make, at(directory, b"n"), flags, 0o644, 0, fd)
         await bench.refuses(errno.EACCES, top.mkdir, make, at(directory, b"n"), 0o755, 0)
-        await bench.refuses(errno.EACCES, top.unlink, STRANGER, at(directory, b"f"))
-        await bench.refuses(errno.EACCES, top.rename, STRANGER, at(directory, b"f"), at(ROOT_GFID, b"g"))
-        await bench.refuses(errno.EACCES, top.truncate, STRANGER, Loc(file), 0)
-        await bench.refuses(errno.EACCES, top.writev, STRANGER, bench.new_fd(file), b"X", 0)
-        await bench.refuses(errno.EPERM, top.setattr, STRANGER, Loc(file), NewAttributes(mode=0o666))
-        await bench.refuses(errno.EACCES, top.setxattr, STRANGER, Loc(file), {"user.a": b"1"})
+        await bench.refuses(errno.EACCES, top.unlink, OTHER_USER, at(directory, b"f"))
+        await bench.refuses(errno.EACCES, top.rename, OTHER_USER, at(directory, b"f"), at(ROOT_GFID, b"g"))
+        await bench.refuses(errno.EACCES, top.truncate, OTHER_USER, Loc(file), 0)
+        await bench.refuses(errno.EACCES, top.writev, OTHER_USER, bench.new_fd(file), b"X", 0)
+        await bench.refuses(errno.EPERM, top.setattr, OTHER_USER, Loc(file), NewAttributes(mode=0o666))
+        await bench.refuses(errno.EACCES, top.setxattr, OTHER_USER, Loc(file), {"user.a": b"1"})
         await bench.top.writev(bench.call(), await bench.opened(file), b"MORE", 0)
         bench.close_all()
 
