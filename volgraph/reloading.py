@@ -427,8 +427,9 @@ class ReloadableGraph(Graph):
         generation = self._generation
         for gate, node in opened.items():
             gate.close_files(node)
-        for volume in generation.volumes if generation.graph.entered else ():
-            volume.notify(ParentDown(generation.graph.top))
+        if generation.graph.entered:
+            for volume in generation.volumes:
+                volume.notify(ParentDown(generation.graph.top))
         try:
             await generation.stop()
         except Exception as error:  # every node has been stopped nonetheless

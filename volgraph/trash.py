@@ -327,14 +327,15 @@ async def _scan(volume: VolumeFiles, path: StrPath, user: int | None) -> _Scan:
     for uid in users:
         with suppress(FileNotFoundError):
             home = await volume._find(f"{trash}/{uid}", False)
-            for each in [each async for each in volume.scandir(f"{trash}/{uid}")] if home.is_dir else ():
-                if (start := batch_time(each.name)) is not None:
-                    # Root acts as the user who can have written to the batch.
-                    writer = home if home.uid else each.iatt
-                    actor = own.uid or writer.uid
-                    if actor not in calls:
-                        calls[actor] = _credentials(own, actor, writer.gid)
-                    batches.append((_Batch(each.name, start, each.path, uid, home.gfid, calls[actor]), each.iatt))
+            if home.is_dir:
+                for each in [each async for each in volume.scandir(f"{trash}/{uid}")]:
+                    if (start := batch_time(each.name)) is not None:
+                        # Root acts as the user who can have written to the batch.
+                        writer = home if home.uid else each.iatt
+                        actor = own.uid or writer.uid
+                        if actor not in calls:
+                            calls[actor] = _credentials(own, actor, writer.gid)
+                        batches.append((_Batch(each.name, start, each.path, uid, home.gfid, calls[actor]), each.iatt))
     for batch, iatt in sorted(batches, key=lambda pair: pair[0].name):
         await scan.add_batch(batch, iatt)
     return scan

@@ -38,8 +38,9 @@ def _item_as_json(item: HealItem, with_codes: bool) -> Any:
     ]
     names = [[[each.copy, os.fsdecode(each.path)] for each in part] for part in (item.removed, item.came_back)]
     metadata = [number for number, each in enumerate(item.conflicts) if each.metadata]
-    codes = [{"code": item.code, "errors": item.errors, "damaged": item.damaged, "metadata": metadata}] * with_codes
-    return [item.gfid.hex(), item.blamed, item.sources, item.reason, path, conflicts, *names, *codes]
+    codes = {"code": item.code, "errors": item.errors, "damaged": item.damaged, "metadata": metadata}
+    fields: list[Any] = [item.gfid.hex(), item.blamed, item.sources, item.reason, path, conflicts, *names]
+    return [*fields, codes] if with_codes else fields
 
 
 def report_from_json(value: Any) -> HealReport:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import math
 import os
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import TypeAlias
@@ -146,20 +146,27 @@ async def _heal(
                 await healable.resolved(mirror, entry)
         if resolution and scope is not None and any(item.code is HealCode.BLOCKED for item in report.pending):
             await _put_in_place(rounds, report)
-    for checkable in find_all(lacking if report.clean else (), Checkable).values():
-        await checkable.check()
-    if report.clean and graph.top.state is State.DOWN:  # no mirror is up, so nothing was healed
-        await volume.stat("/")
+    if report.clean:
+        await _confirm_clean(volume, lacking)
     await annotated(graph, await fill_paths(graph.top, report))
     report.split_brain = [item for item in report.split_brain if not resolution or rounds.in_scope(item.gfid)]
     verified = await _located(graph, path) if verify else None
     for healable in healables_up(graph.nodes).values():
         await healable.finish(report, verified)
-    for follower in find_all(graph.nodes if scope is None else (), Following).values():
-        report.add(await follower.catch_up(HealRequest(verify=verify, rate=rate, progress=progress)))
+    if scope is None:
+        for follower in find_all(graph.nodes, Following).values():
+            report.add(await follower.catch_up(HealRequest(verify=verify, rate=rate, progress=progress)))
     subtrees.add_to(report)
     report.failed += unhealable(graph)
     return report
+
+
+async def _confirm_clean(volume: VolumeAttributes, lacking: Iterable[Translator]) -> None:
+    """After a clean heal, check the clusters that lacked something. Raise the volume's error if it is down."""
+    for checkable in find_all(lacking, Checkable).values():
+        await checkable.check()
+    if volume.graph.top.state is State.DOWN:  # no mirror is up, so nothing was healed
+        await volume.stat("/")
 
 
 async def _located(graph: Graph, path: StrPath) -> tuple[bytes, Gfid] | None:
@@ -220,10 +227,11 @@ class HealRounds:
     def note_healed(self, healed: Mapping[Translator, Sequence[HealItem]]) -> None:
         """Have every mirror above each node compare the objects that were healed at that node, or behind it."""
         for node, items in healed.items():
-            for parent in node.parents if items else ():
-                if len(parent.children) > 1:
-                    self.changed_below.setdefault(parent, {}).update(dict.fromkeys(item.gfid for item in items))
-                self.note_healed({parent: items})
+            if items:
+                for parent in node.parents:
+                    if len(parent.children) > 1:
+                        self.changed_below.setdefault(parent, {}).update(dict.fromkeys(item.gfid for item in items))
+                    self.note_healed({parent: items})
 
     def _healed_by_others(self, own: Collection[HealItem]) -> list[HealItem]:
         """Return what other healers have healed. The listeners also receive this heal's `own` items."""

@@ -164,17 +164,23 @@ def _redundancy(node: NodeStatus) -> Redundancy:
     below = [node.behind] if node.behind else [each for each in node.children if each.name != node.namespace]
     parts = [_redundancy(each) for each in below] or [Redundancy(1, node.leaves or 1)]
     if node.is_mirror:
-        # A problem of the mirror itself, such as replicas that differ, does not show which of them are good.
-        is_known = not node.problems_of(Impact.DEGRADED) and all(part.good is not None for part in parts)
-        good = sum(part.good or 0 for part in parts) if is_known else None
-        total = sum(part.total for part in parts)
-        if good == total and node.progress is not None and node.pending:  # a running heal does not count per replica
-            good = None
+        good, total = _mirror_redundancy(node, parts)
     else:
         mirrored = [] if node.is_pool else [part for part in parts if part.total > 1]
         good, total = min(mirrored or parts, key=lambda part: (part.good or 0, -part.total))
     is_good = node.is_active and not (node.misses or node.damaged or node.has(Code.SUSPECT))
     return Redundancy(good if is_good else 0, total)
+
+
+def _mirror_redundancy(node: NodeStatus, parts: list[Redundancy]) -> Redundancy:
+    """Add up the replicas of a mirror's children."""
+    # A problem of the mirror itself, such as replicas that differ, does not show which of them are good.
+    is_known = not node.problems_of(Impact.DEGRADED) and all(part.good is not None for part in parts)
+    good = sum(part.good or 0 for part in parts) if is_known else None
+    total = sum(part.total for part in parts)
+    if good == total and node.progress is not None and node.pending:  # a running heal does not count per replica
+        good = None
+    return Redundancy(good, total)
 
 
 def leaves_of(tree: NodeStatus) -> int:
@@ -328,8 +334,9 @@ def _findings(tree: NodeStatus) -> Iterator[Problem]:
     for node in nodes:
         yield from _healing(node)
         yield from _no_space_for_quorum(node)
-        for child in node.children if len(node.children) > 1 else ():
-            yield from _member(node, child, tree.is_up)
+        if len(node.children) > 1:
+            for child in node.children:
+                yield from _member(node, child, tree.is_up)
         yield from _nearly_full_parts(node)
         for problem in node.problems_of(Impact.DEGRADED, Impact.NOTICE):
             if problem.code != Code.NEW:  # only the command that started the cluster reports that

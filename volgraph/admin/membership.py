@@ -58,15 +58,17 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
     if not parents:
         await _refuse_if_behind_server(graph, name, "accept")
         raise _unknown(name, _children(graph))
-    for cluster in () if anyway else parents:
-        await cluster.check_accept(name)
+    if not anyway:
+        for cluster in parents:
+            await cluster.check_accept(name)
     for disk in find_all(children_first(graph.node(name)), LocalDisk).values():
         await disk.accept_new_disk()
     report = HealReport()
     for cluster in parents:
         report.add(await cluster.accept_member(name, join))
-    for cluster in _former_parents(graph, name) if join else ():
-        await cluster.forget_member(name)
+    if join:
+        for cluster in _former_parents(graph, name):
+            await cluster.forget_member(name)
     return report
 
 
@@ -99,8 +101,9 @@ async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
     for cluster in chosen:
         found = await cluster.remaining_without(name)
         left = Remaining((*left.empty, *found.empty), {**left.incomplete, **found.incomplete})
-    for cluster in chosen if left.is_whole or anyway else ():
-        await cluster.forget_member(name)
+    if left.is_whole or anyway:
+        for cluster in chosen:
+            await cluster.forget_member(name)
     return left
 
 
@@ -109,10 +112,11 @@ async def _refuse_if_behind_server(graph: Graph, name: str, command: str) -> Non
     steps = []
     for client in with_served(await query(graph.top)):
         served = client.behind
-        for cluster in nodes_of(served) if served else ():
-            if served and len(cluster.children) > 1 and any(child.name == name for child in cluster.children):
-                decide = Remedy.run(f"for {name} of {cluster.name}", command, name)
-                steps.append(on_server(client, served, decide))
+        if served:
+            for cluster in nodes_of(served):
+                if served and len(cluster.children) > 1 and any(child.name == name for child in cluster.children):
+                    decide = Remedy.run(f"for {name} of {cluster.name}", command, name)
+                    steps.append(on_server(client, served, decide))
     if steps:
         raise refusal(errno.EINVAL, f"'{name}' is behind a server, and only that server's spec can decide this", *steps)
 

@@ -63,15 +63,21 @@ async def check(
     if keep:
         _parent_of(keep, pools)
     below = b"/" + b"/".join(components(as_bytes(path)))
-    for pool in pools.values() if discard else ():  # check all before any removes an entry
-        await pool.require_complete()
+    if discard:
+        for pool in pools.values():  # check all before any removes an entry
+            await pool.require_complete()
     if discard:
         await _restore_from_mirrors(graph)
-    for node, pool in pools.items() if discard and not anyway else ():
-        if await _is_remote_replica(node, pools) and _has_lost(await pool.check(below, change=False)):
-            fact = f"nothing is removed: {node.name} belongs to a mirror, whose other replicas may have the lost files"
-            command = ("volgraph", "lost", "--discard", "--anyway", _spec_at(below))
-            raise refusal(errno.EBUSY, fact, *THROUGH_MIRROR, Remedy("only if that mirror no longer exists", command))
+    if discard and not anyway:
+        for node, pool in pools.items():
+            if await _is_remote_replica(node, pools) and _has_lost(await pool.check(below, change=False)):
+                fact = (
+                    f"nothing is removed: {node.name} belongs to a mirror, whose other replicas may have the lost files"
+                )
+                command = ("volgraph", "lost", "--discard", "--anyway", _spec_at(below))
+                raise refusal(
+                    errno.EBUSY, fact, *THROUGH_MIRROR, Remedy("only if that mirror no longer exists", command)
+                )
     found = list[Finding]()
     for node, pool in pools.items():
         if node.state is State.UP or adopt or discard:

@@ -119,12 +119,13 @@ class Subtrees:
         """Have each mirror store the number of replicas behind its servers, which cannot report it when offline."""
         for node, mirror in mirrors_in(self.graph.nodes).items():
             counts, all_active = dict[str, int](), True
-            for client in filter(remotes.__contains__, children_first(node) if node.state is State.UP else ()):
-                if remotes[client].server_heals is False:
-                    counts[client.name] = 1
-                elif (served := await status_behind(client)) is not None:
-                    counts[client.name] = leaves_of(served)
-                    all_active &= all(each.is_active for each in with_served(served))
+            if node.state is State.UP:
+                for client in filter(remotes.__contains__, children_first(node)):
+                    if remotes[client].server_heals is False:
+                        counts[client.name] = 1
+                    elif (served := await status_behind(client)) is not None:
+                        counts[client.name] = leaves_of(served)
+                        all_active &= all(each.is_active for each in with_served(served))
             if counts and all_active:  # otherwise the write itself would leave a pending heal behind a server
                 await mirror.record_leaves(counts)
 
@@ -164,9 +165,10 @@ async def _left_out(client: Translator, remote: Remote, request: Request) -> lis
     healed = nodes_of(served) if remote.server_heals else ()
     updated = {id(node) for node in healed}
     facts = [f"the disks of {node.name} were not checked" for node in with_served(served) if node.is_pool]
-    for node in with_served(served) if not request.path.strip("/") else ():
-        if node.lag is not None and id(node) not in updated:
-            facts.append(f"the off-site copy of {node.name} was not updated")
+    if not request.path.strip("/"):
+        for node in with_served(served):
+            if node.lag is not None and id(node) not in updated:
+                facts.append(f"the off-site copy of {node.name} was not updated")
     advice = "this server is too old to do that on request; run volgraph heal there"
     return [attrs.evolve(about_volume(f"{fact}: {advice}"), code=HealCode.UNSUPPORTED) for fact in facts]
 
@@ -219,11 +221,12 @@ def unavailable(tree: NodeStatus) -> Iterator[HealItem]:
     for node in with_served(tree):
         if node.pending:
             yield about_volume(f"{node.name} has {node.pending:,} to be healed: run volgraph heal on its server")
-        for child in node.children if len(node.children) > 1 else ():
-            if child.is_up and child.is_quarantined:
-                yield about_volume(f"{child.name} of {node.name} is quarantined", child.name)
-            elif not child.is_up and not child.is_quarantined:  # else it was forgotten
-                yield about_volume(f"{child.name} of {node.name} is offline: {child.reason}", child.name)
+        if len(node.children) > 1:
+            for child in node.children:
+                if child.is_up and child.is_quarantined:
+                    yield about_volume(f"{child.name} of {node.name} is quarantined", child.name)
+                elif not child.is_up and not child.is_quarantined:  # else it was forgotten
+                    yield about_volume(f"{child.name} of {node.name} is offline: {child.reason}", child.name)
 
 
 def about_volume(reason: str, *replicas: str) -> HealItem:

@@ -131,15 +131,8 @@ def register(commands: Any) -> None:
 async def cp(args: argparse.Namespace) -> int:
     """Copy each source. On an error, print it, continue with the rest, and return 1."""
     sources, target = [any_path(text) for text in args.sources], any_path(args.target)
-    if isinstance(target, str) and any(isinstance(source, str) for source in sources):
-        texts = [args.target, *args.sources]
-        hints = (*map(with_slash, texts), *map(with_divider, texts), *map(with_colon, texts), *map(_as_volume, texts))
-        meant = next(filter(None, hints), "SPEC:/path")
-        raise UsageError("both are local paths", f"write one of them as {meant}, or use the system's cp")
-    if isinstance(target, str) and (meant := _meant(target, sources)):
-        raise UsageError(
-            f"{target} is ambiguous", f"write {meant} for a path in the volume, or ./{target} for a local file"
-        )
+    if isinstance(target, str):
+        _check_local_target(args, sources, target)
     mirrors = [
         each for source in sources if args.copy is not None for each in await _require_copy(args, source, target)
     ]
@@ -147,12 +140,16 @@ async def cp(args: argparse.Namespace) -> int:
     status, counts, began = 0, list[CopyCount](), time.monotonic()
     async with volumes(args) as volume_of, volumes(copies) as copy_of:
         read_from = volume_of if args.copy is None else copy_of
+
+        async def tree_of(source: VolumePath | str) -> Tree:
+            if isinstance(source, str):
+                return LocalTree()
+            volume = await read_from(source.spec)
+            return VolumeTree(volume) if args.copy is None else OneCopy(volume, mirrors)
+
         there, destination_of = await _target(volume_of, target, len(sources) > 1)
         for source in sources:
-            here: Tree = LocalTree()
-            if isinstance(source, VolumePath):
-                volume = await read_from(source.spec)
-                here = VolumeTree(volume) if args.copy is None else OneCopy(volume, mirrors)
+            here = await tree_of(source)
             try:
                 count = await _copy(args, here, source, there, destination_of(source))
             except OSError as error:
@@ -168,6 +165,19 @@ async def cp(args: argparse.Namespace) -> int:
     if args.summary or sys.stderr.isatty():  # scripts and cron expect silence on success
         print(_summary(counts, time.monotonic() - began), file=sys.stderr)
     return status
+
+
+def _check_local_target(args: argparse.Namespace, sources: list[VolumePath | str], target: str) -> None:
+    """Refuse a local target that was probably meant to be in a volume."""
+    if any(isinstance(source, str) for source in sources):
+        texts = [args.target, *args.sources]
+        hints = (*map(with_slash, texts), *map(with_divider, texts), *map(with_colon, texts), *map(_as_volume, texts))
+        meant = next(filter(None, hints), "SPEC:/path")
+        raise UsageError("both are local paths", f"write one of them as {meant}, or use the system's cp")
+    if meant := _meant(target, sources):
+        raise UsageError(
+            f"{target} is ambiguous", f"write {meant} for a path in the volume, or ./{target} for a local file"
+        )
 
 
 def _summary(counts: Sequence[CopyCount], seconds: float) -> str:
@@ -207,7 +217,7 @@ def _brick_path_hint(args: argparse.Namespace, graph: Graph, source: str, spec: 
     for copy, directory in bricks_of(graph).items():
         inside = os.path.relpath(path, os.path.realpath(directory))
         if inside != "." and inside.split("/")[0] not in ("..", ".glusterfs"):
-            words = ["--copy", copy, *["-r"] * os.path.isdir(path)]
+            words = ["--copy", copy, "-r"] if os.path.isdir(path) else ["--copy", copy]
             command = SpecWords(spec, spec_options_of(args)).command("cp", *words, path=f"/{inside}")
             return f"; to get what {copy} has there: {command} HERE"
     return ""

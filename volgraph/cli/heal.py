@@ -19,10 +19,10 @@ from volgraph.graph import Graph, State
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Finding, Remaining
 from volgraph.graph.healing import HealReport
-from volgraph.graph.status import SPEC, Remedy, refusal, remedies_of
+from volgraph.graph.status import SPEC, Problem, Remedy, refusal, remedies_of
 from volgraph.graph.status.diagnosis import not_up
-from volgraph.graph.status.text import lines, with_remedies
-from volgraph.graph.status.tree import nodes_of
+from volgraph.graph.status.text import hints, lines, with_remedies
+from volgraph.graph.status.tree import NodeStatus, nodes_of
 from volgraph.graph.walk import fill_paths
 from volgraph.volspec.errors import printable
 
@@ -95,6 +95,65 @@ class HealJob:
     accept: str | None = None
     join: bool = False
     anyway: bool = False
+
+
+@frozen
+class HealOutcome:
+    """The results of a job, and the state in which it has left the volume."""
+
+    graph: Graph
+    report: HealReport
+    found: list[Finding]
+    decisions: list[Problem]
+    """The problems that await the operator."""
+    tree: NodeStatus
+    quarantined: list[NodeStatus]
+    missing: list[tuple[NodeStatus, NodeStatus]]
+    """Each offline child, after its parent."""
+
+    @classmethod
+    async def collect(cls, volume: Volume, report: HealReport, found: list[Finding]) -> HealOutcome:
+        """Query the volume while it is open: a protocol client goes down as soon as it is closed."""
+        decisions = await volume.admin.needs_decision()
+        tree = await volume.admin.current()
+        quarantined = [node for node in nodes_of(tree) if node.is_up and node.is_quarantined]
+        missing = missing_children(tree)
+        if (missing or not report.clean) and any(node.remote for node in volume.graph.nodes):
+            tree = await volume.admin.status()  # includes the volumes behind servers
+        return cls(volume.graph, report, found, decisions, tree, quarantined, missing)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every file was seen, and nothing is left to heal or to decide."""
+        # Only a mirror has an offline child's files elsewhere, and in a tree that child may hide a subtree's heals.
+        has_unseen_files = any(not parent.is_mirror or is_tiered(self.tree) for parent, _ in self.missing)
+        needs_operator = self.quarantined or self.decisions or is_left(self.found)
+        return self.report.clean and not has_unseen_files and not needs_operator
+
+    @property
+    def may_have_mirror(self) -> bool:
+        return any(node.is_mirror or node.server for node in nodes_of(self.tree))
+
+    def as_json(self, words: SpecWords) -> dict[str, Any]:
+        report = report_as_json(self.report, self.quarantined, self.decisions, self.missing, words)
+        return {**report, "found": found_as_json(self.found, words)}
+
+    def lines(self, job: HealJob, words: SpecWords, limit: float, all_names: bool) -> Iterator[str]:
+        """Yield the text that follows the healed objects: what is left, and the hints."""
+        report = self.report
+        pending = limit if job.info or all_names else SHOWN  # keep the hints below from being buried
+        yield from lines_of(report, words, healed=False, limit=limit, all_names=all_names, pending=pending)
+        if not job.info and (count := count_conflict_copies_among(report.healed)):
+            yield f"{count:,} saved as {'a conflict copy' if count == 1 else 'conflict copies'}"
+            yield from hints([Remedy.run("to list all conflict copies", "versions")], words)
+        offline = [child.name for parent, child in self.missing if parent.is_mirror]
+        yield from lines(*obstacles(report, offline), spec=words)
+        yield from missing_lines(self.missing, words)
+        yield from hint_lines(remedies_on_servers(self.tree), words)
+        yield from found_lines(self.found, words, job.where.path, limit, self.tree)
+        yield from foreign_owner_hints(self.graph, report)
+        yield from quarantine_lines(self.quarantined, words)
+        yield from lines(*self.decisions, spec=words)
 
 
 # --- the commands -----------------------------------------------------------------------------------------------------
@@ -332,20 +391,13 @@ async def _run_job(args: argparse.Namespace, job: HealJob) -> int:
     limit = SHOWN if (job.accept or sys.stdout.isatty()) and not args.list else math.inf
     healed = HealedLines(limit)
     async with opened_to_inspect(args, where.spec) if job.info else opened_to_heal(args, where.spec) as volume:
-        async with suggesting_similar_path(volume, where):
-            if job.info:
-                with _scan_shown(volume.graph, f"{where}: listing pending heals"):
-                    report = await volume.pending(where)
-            else:
-                with _with_resume_hint(args, job):
-                    report = await _healed(args, job, volume, healed)
+        report = await _list_or_heal(args, job, volume, healed)
         if before is not None:
             report.healed = [*(await fill_paths(volume.graph.top, before)).healed, *report.healed]
             await volume.admin.add_restored_entries(old, report)
         try:
             with _with_resume_hint(args, job):
-                with _scan_shown(volume.graph, f"{where}: {'adopting' if job.adopt else 'checking'}"):
-                    found = adopted + await volume.admin.check(where.path, job.adopt, job.keep, not job.info)
+                found = adopted + await _check_pools(job, volume)
                 if not job.info and any(each.kind == "adopted" for each in found):
                     # Only now can the mirrors below see these files and find that their replicas differ.
                     again = await _healed(args, job, volume, healed)
@@ -357,44 +409,30 @@ async def _run_job(args: argparse.Namespace, job: HealJob) -> int:
                 healed.end(report.healed)
                 print(*lines_of(report, words, healed=False, limit=limit, all_names=args.list), sep="\n")
             raise
-        # Query while the volume is open: a protocol client goes down as soon as it is closed.
-        advised = await volume.admin.needs_decision()
-        tree = await volume.admin.current()
-        out = [node for node in nodes_of(tree) if node.is_up and node.is_quarantined]
-        missing = missing_children(tree)
-        offline = [child.name for parent, child in missing if parent.is_mirror]
-        if (missing or not report.clean) and any(node.remote for node in volume.graph.nodes):
-            tree = await volume.admin.status()  # includes the volumes behind servers
-    all_seen = all(parent.is_mirror for parent, _ in missing)  # only a mirror has an offline child's files elsewhere
-    if missing and is_tiered(tree):  # an offline child may hide a subtree that needs a heal
-        all_seen = False
-    status = 0 if report.clean and all_seen and not out and not advised and not is_left(found) else 1
-    if job.verify and not any(node.is_mirror or node.server for node in nodes_of(tree)):
+        outcome = await HealOutcome.collect(volume, report, found)
+    if job.verify and not outcome.may_have_mirror:
         report_problem("warning: the volume has no mirror, so file contents were not checked for bit rot")
     if args.format == "json":
-        result = {**report_as_json(report, out, advised, missing, words), "found": found_as_json(found, words)}
-        print(json.dumps(result, indent=2))
-        return status
-    healed.end(report.healed)
-    waiting = limit if job.info or args.list else SHOWN  # keep the hints below from being buried
-    for line in lines_of(report, words, healed=False, limit=limit, all_names=args.list, pending=waiting):
-        print(line)
-    if not job.info and (count := count_conflict_copies_among(report.healed)):
-        print(f"{count:,} saved as {'a conflict copy' if count == 1 else 'conflict copies'}")
-        print_hints(words, Remedy.run("to list all conflict copies", "versions"))
-    for line in lines(*obstacles(report, offline), spec=words):
-        print(line)
-    for line in missing_lines(missing, words):
-        print(line)
-    for line in hint_lines(remedies_on_servers(tree), words):
-        print(line)
-    for line in found_lines(found, words, where.path, limit, tree):
-        print(line)
-    for line in foreign_owner_hints(volume.graph, report):
-        print(line)
-    for line in (*quarantine_lines(out, words), *lines(*advised, spec=words)):
-        print(line)
-    return status
+        print(json.dumps(outcome.as_json(words), indent=2))
+    else:
+        healed.end(report.healed)
+        for line in outcome.lines(job, words, limit, args.list):
+            print(line)
+    return 0 if outcome.is_complete else 1
+
+
+async def _list_or_heal(args: argparse.Namespace, job: HealJob, volume: Volume, healed: HealedLines) -> HealReport:
+    async with suggesting_similar_path(volume, job.where):
+        if job.info:
+            with _scan_shown(volume.graph, f"{job.where}: listing pending heals"):
+                return await volume.pending(job.where)
+        with _with_resume_hint(args, job):
+            return await _healed(args, job, volume, healed)
+
+
+async def _check_pools(job: HealJob, volume: Volume) -> list[Finding]:
+    with _scan_shown(volume.graph, f"{job.where}: {'adopting' if job.adopt else 'checking'}"):
+        return await volume.admin.check(job.where.path, job.adopt, job.keep, not job.info)
 
 
 async def _accepted(args: argparse.Namespace, job: HealJob, name: str) -> tuple[HealReport, Sequence[OldDiskEntries]]:
@@ -548,11 +586,12 @@ async def _forget(args: argparse.Namespace, where: VolumePath, name: str) -> int
     for replica in left.incomplete:
         print(printable(f"warning: {replica} is used as it is: entries may be missing, and files may be old"))
     _list_incomplete(left)
+    remedies = [remove] if name in replicas else []
+    if any(left.incomplete.values()):
+        remedies.append(Remedy.run("if only a part of a file is left, to see how to use it", "heal", "--info"))
     print_hints(
         spec,
-        *[remove] * (name in replicas),
-        *[Remedy.run("if only a part of a file is left, to see how to use it", "heal", "--info")]
-        * any(left.incomplete.values()),
+        *remedies,
         Remedy.run("if the disk is found again, to list what differs", "accept", name),
     )
     return 0
@@ -642,6 +681,13 @@ def _refuse_conflicting_options(args: argparse.Namespace, where: VolumePath) -> 
         return
     if args.info and any((*changes, args.discard, args.adopt, args.keep)):
         raise UsageError("heal --info cannot be combined with options that change the volume")
+    _require_companion_options(args, where)
+    if args.forget and (args.info or any(changes) or args.format == "json"):
+        raise UsageError("heal --forget can be combined only with --anyway")
+
+
+def _require_companion_options(args: argparse.Namespace, where: VolumePath) -> None:
+    """Refuse an option that means nothing without another."""
     if args.discard and args.resolve is None:
         raise UsageError("heal --discard needs --resolve, --versions or --lost")
     if args.keep and where.path in ("", "/"):
@@ -650,5 +696,3 @@ def _refuse_conflicting_options(args: argparse.Namespace, where: VolumePath) -> 
         raise UsageError("heal --join needs --accept")
     if args.anyway and not (args.forget or args.accept):
         raise UsageError("heal --anyway needs --forget or --accept")
-    if args.forget and (args.info or any(changes) or args.format == "json"):
-        raise UsageError("heal --forget can be combined only with --anyway")

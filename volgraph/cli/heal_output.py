@@ -239,24 +239,38 @@ def _conflict_lines(conflicts: Sequence[ConflictAt], spec: SpecWords, limit: flo
             about = {each.copy: _about(each) for each in conflict.versions}
         if not path.startswith("/"):  # the object has no path on any replica, so no command can name it
             continue
-        widths = [max(map(len, words), default=0) for words in (about, about.values())]
-        for copy, text in about.items():
-            command = spec.command("resolve", after=f"source={copy}", path=path)
-            yield f"    {printable(f'{copy:{widths[0]}}  {text:>{widths[1]}}').rstrip()}  {command}"
-            if not group[0].conflict.metadata:
-                whole = ["-r"] if any(each.kind == "directory" for each in conflict.versions) else []
-                example = example or ("volgraph", "cp", *whole, "--copy", copy, f"{SPEC}:{group[0].path}", "HERE")
-        if len(group) > 1 and (all_names or not group[0].conflict.metadata):
-            shown = sorted(each.path for each in group)
-            yield from (printable(f"    {each}") for number, each in enumerate(shown) if number < limit)
-            if len(shown) > limit:
-                more = Remedy.run(f"to see {len(shown) - int(limit):,} more", "heal", "--info", "--list")
-                yield f"    {hint(more, spec)}"
+        yield from _version_lines(about, path, spec)
+        if about and not example and not conflict.metadata:
+            example = _read_command(group[0], next(iter(about)))
+        if len(group) > 1 and (all_names or not conflict.metadata):
+            yield from _group_paths(group, spec, limit)
         others = below[path] - sum(each.path != path for each in group)
         if others:
             yield printable(f"    warning: each of these commands also resolves {others:,} more below {path}")
     if example:
         yield hint(Remedy("to read a version first", example), spec)
+
+
+def _version_lines(about: dict[str, str], path: str, spec: SpecWords) -> Iterator[str]:
+    """Yield a line per replica, with the description of its version and the command that keeps it."""
+    widths = [max(map(len, words), default=0) for words in (about, about.values())]
+    for copy, text in about.items():
+        command = spec.command("resolve", after=f"source={copy}", path=path)
+        yield f"    {printable(f'{copy:{widths[0]}}  {text:>{widths[1]}}').rstrip()}  {command}"
+
+
+def _read_command(at: ConflictAt, replica: str) -> tuple[str, ...]:
+    """Return the command that copies one replica's version out of the volume."""
+    recursive = ["-r"] if any(each.kind == "directory" for each in at.conflict.versions) else []
+    return ("volgraph", "cp", *recursive, "--copy", replica, f"{SPEC}:{at.path}", "HERE")
+
+
+def _group_paths(group: Sequence[ConflictAt], spec: SpecWords, limit: float) -> Iterator[str]:
+    shown = sorted(each.path for each in group)
+    yield from (printable(f"    {each}") for number, each in enumerate(shown) if number < limit)
+    if len(shown) > limit:
+        more = Remedy.run(f"to see {len(shown) - int(limit):,} more", "heal", "--info", "--list")
+        yield f"    {hint(more, spec)}"
 
 
 def _about(version: Version) -> str:
@@ -377,7 +391,6 @@ def found_lines(
     `tree` is the volume's status, which shows whether it has an off-site copy.
     """
     shown, hinted = Counter[str](), set[tuple[Remedy, ...]]()
-    lost = [each for each in found if each.kind == "lost"]
     for each in found:
         if each.kind == "empty":
             yield f"{each.kind:11}  {', '.join(each.children)}  (new, or not mounted?)"
@@ -404,7 +417,12 @@ def found_lines(
             yield f"{kind:11}  {count - int(limit):,} more; --list shows them all"
     if shown["double"]:
         yield "warning: this removes the other versions of the file; copy those that you need from their disks first"
-    if lost:
+    yield from _summary_hints(found, spec, path, tree)
+
+
+def _summary_hints(found: Sequence[Finding], spec: SpecWords, path: str, tree: NodeStatus | None) -> Iterator[str]:
+    """Yield the hints that apply to all findings of a kind."""
+    if lost := [each for each in found if each.kind == "lost"]:
         yield from hints(_lost_remedies(lost, path, tree), spec)
     if any(each.kind == "stray" for each in found):
         yield hint(Remedy.run("to add the stray files to the volume", "adopt"), spec)

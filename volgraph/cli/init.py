@@ -29,7 +29,17 @@ import anyio
 import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, Graph, Iatt, NewAttributes, Translator, children_first
-from volgraph.graph.admin import STATE_DIRECTORY, Checkable, LocalDisk, Membership, find_all, members_of, mirrors_in
+from volgraph.graph.admin import (
+    STATE_DIRECTORY,
+    Checkable,
+    Finding,
+    LocalDisk,
+    Membership,
+    find_all,
+    members_of,
+    mirrors_in,
+)
+from volgraph.graph.healing import HealReport
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.runtime.mounts import mount_point_of, types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
@@ -47,7 +57,7 @@ from ..admin import without_self_heal
 from ..fuse.mountpoint import usable
 from ..opening import graph_of, started, volume_on
 from ..text import quoted
-from ..vfs.bricks import bricks_of, overlaps
+from ..vfs.bricks import Overlap, bricks_of, overlaps
 from ..volume import Volume
 from .common import (
     WAIT_SECONDS,
@@ -142,12 +152,7 @@ def init(args: argparse.Namespace) -> int:
                 print(f"\n# {quoted(server.path)}\n{server.text()}", end="", file=sys.stderr)
             return 0
         _create(specs, [member.directory for member in members if not member.host])
-        if args.offsite is not None and args.mount is None:
-            fill = Remedy("a mount or keep fills the off-site replica; without one", ("volgraph", "heal", SPEC))
-            print(*hints([fill], SpecWords(_operand(args.spec))))
-        servers = sum(bool(parse_member(text).host) for text in args.members)
-        if servers >= STRICT_MEMBERS_MIN and not (imported or args.pool or args.tree or args.strict):
-            print(*hints([CONSIDER_STRICT], SpecWords(_operand(args.spec))))
+        _print_layout_hints(args, imported)
         if specs.servers:
             print(*_server_steps(args, specs), sep="\n")
             return 0
@@ -163,8 +168,19 @@ def init(args: argparse.Namespace) -> int:
     return 0
 
 
+def _print_layout_hints(args: argparse.Namespace, imported: Import | None) -> None:
+    if args.offsite is not None and args.mount is None:
+        fill = Remedy("a mount or keep fills the off-site replica; without one", ("volgraph", "heal", SPEC))
+        print(*hints([fill], SpecWords(_operand(args.spec))))
+    servers = sum(bool(parse_member(text).host) for text in args.members)
+    if servers >= STRICT_MEMBERS_MIN and not (imported or args.pool or args.tree or args.strict):
+        print(*hints([CONSIDER_STRICT], SpecWords(_operand(args.spec))))
+
+
 def _resume(args: argparse.Namespace, purpose: str, merge: bool = False) -> Remedy:
-    options = [*["--merge"] * (merge or args.merge), *([] if args.mount is None else ["--mount", _operand(args.mount)])]
+    options = ["--merge"] if merge or args.merge else []
+    if args.mount is not None:
+        options += ["--mount", _operand(args.mount)]
     return Remedy(purpose, ("volgraph", "init", "--resume", *options, _operand(args.spec)))
 
 
@@ -204,12 +220,19 @@ def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member], Import | None]
         specs.trash(top, has_items=imported is not None and imported.has_trash)
 
     targets = [target] if isinstance(target, Member) else []
-    must_be_empty = [specs.namespace] * (imported.needs_namespace if imported else args.pool)
+    needs_namespace = imported.needs_namespace if imported else args.pool
+    must_be_empty = [specs.namespace] if needs_namespace else []
     _check_nesting([*members, *must_be_empty, *targets], args.spec, args.mount)
     if imported is not None:
         _check_import(args, specs, imported)
         members, targets = [], [each for each in targets if not (imported.has_offsite and _has_files(each.directory))]
     must_be_empty += targets
+    _check_members(args, specs, members, must_be_empty)
+    return specs, [*members, *must_be_empty], imported
+
+
+def _check_members(args: argparse.Namespace, specs: Specs, members: list[Member], must_be_empty: list[Member]) -> None:
+    """Raise an error unless the specs can be written, and their directories used as bricks."""
     everything = [*members, *must_be_empty]
     for file in specs.servers:
         _check_new_file(file.path)
@@ -229,7 +252,6 @@ def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member], Import | None]
     _check_mount_point(args.mount, graph)
     _check_permissions([*filter(_has_files, replicas)])
     _check_file_systems(replicas)
-    return specs, everything, imported
 
 
 async def _existing_volume(args: argparse.Namespace, specs: Specs, members: Sequence[Member]) -> Import | None:
@@ -240,6 +262,16 @@ async def _existing_volume(args: argparse.Namespace, specs: Specs, members: Sequ
     others = [member for member in members if all(brick.member != member for brick in bricks)]
     imported = Import(specs, await with_namespace(bricks, specs, args.wait), others, args.merge)
     fact = f"{bricks[0].member} is a brick of another volume"
+    _require_same_layout(args, imported, fact)
+    if imported.others or any(each.is_here and _has_files(each.directory) for each in others):
+        names = ", ".join(map(str, others))
+        rewrite = Remedy(f"to rewrite its lost spec, leave out {names}")
+        raise refusal(errno.EEXIST, f"{fact}, which does not include {names}", rewrite, EDIT_SPEC)
+    return imported
+
+
+def _require_same_layout(args: argparse.Namespace, imported: Import, fact: str) -> None:
+    """Raise EEXIST, with a message that starts with `fact`, if the options contradict the existing volume."""
     if (args.pool and not imported.is_pool) or (args.tree and imported.is_pool):
         remedy = Remedy(f"to rewrite its lost spec, omit {'--pool' if args.pool else '--tree'}")
         raise refusal(errno.EEXIST, f"{fact}, a {'pool' if imported.is_pool else 'mirror'}", remedy)
@@ -247,11 +279,6 @@ async def _existing_volume(args: argparse.Namespace, specs: Specs, members: Sequ
         later = Remedy("then add `option strict-writes on` to the mirror", ("volgraph", "convert", _operand(args.spec)))
         rewrite = Remedy("to rewrite its lost spec, omit --strict")
         raise refusal(errno.EEXIST, f"{fact}, which does not use strict-writes", rewrite, later)
-    if imported.others or any(each.is_here and _has_files(each.directory) for each in others):
-        names = ", ".join(map(str, others))
-        rewrite = Remedy(f"to rewrite its lost spec, leave out {names}")
-        raise refusal(errno.EEXIST, f"{fact}, which does not include {names}", rewrite, EDIT_SPEC)
-    return imported
 
 
 def _check_import(args: argparse.Namespace, specs: Specs, imported: Import) -> None:
@@ -336,7 +363,9 @@ def _check_nesting(members: Sequence[Member], spec: str, mount: str | None) -> N
         for other in (each for each in members[:index] if each.host == one.host):
             inner, outer = sorted((one, other), key=lambda each: len(each.directory), reverse=True)
             if os.path.commonpath([inner.directory, outer.directory]) == outer.directory:
-                found.append((f"member {inner}", "is" if inner.directory == outer.directory else "", f"member {outer}"))
+                found.append(
+                    Overlap(f"member {inner}", "is" if inner.directory == outer.directory else "", f"member {outer}")
+                )
     for inner_name, relation, outer_name in found:
         fact = f"{inner_name} is {'the same directory as' if relation == 'is' else 'inside'} {outer_name}"
         raise refusal(errno.EINVAL, fact, Remedy("keep the members, the spec and the mount point outside each other"))
@@ -358,11 +387,15 @@ def _check_directory(member: Member, beside: str) -> None:
     errors = list[OSError]()
     if brick := next(_bricks_around(directory, errors.append), ""):
         relation = "is" if brick == directory else "contains" if len(brick) > len(directory) else "is inside"
+        fact = f"{directory} {relation} a brick of another volume"
+        if brick == directory:
+            rewrite = Remedy("if that is a pool whose spec is lost, add --pool")
+        else:
+            fact, rewrite = f"{fact}, {brick}", Remedy(f"to rewrite its lost spec, name {brick} itself")
         raise refusal(
             errno.EEXIST,
-            f"{directory} {relation} a brick of another volume{f', {brick}' * (brick != directory)}",
-            *[Remedy(f"to rewrite its lost spec, name {brick} itself")] * (brick != directory),
-            *[Remedy("if that is a pool whose spec is lost, add --pool")] * (brick == directory),
+            fact,
+            rewrite,
             EDIT_SPEC,
             Remedy(f"to use its files in a new volume, copy them to a new directory, without {STATE_DIRECTORY}"),
         )
@@ -431,7 +464,7 @@ def _bytes_by_holders(
 
 def _check_permissions(filled: Sequence[str]) -> None:
     """Raise EPERM if merging the directories would widen access. Once a spec exists, any use of it merges them."""
-    todo = [("/", filled)] * (len(filled) > 1)
+    todo = [("/", filled)] if len(filled) > 1 else []
     with at_work("comparing permissions") as say:
         while todo:
             path, tops = todo.pop()
@@ -580,7 +613,8 @@ def _server_steps(args: argparse.Namespace, specs: Specs) -> Iterator[str]:
             yield f"\nCopy the spec of {member.name} to its server:"
             yield command(("scp", "-p", path, f"{member.host}:"))
             path = os.path.basename(path)
-        fill = [("volgraph", "init", "--resume", *["--merge"] * args.merge, path)] * file.has_mirror
+        merge = ["--merge"] if args.merge else []
+        fill = [("volgraph", "init", "--resume", *merge, path)] if file.has_mirror else []
         yield f"\nRun this {'here' if member.is_here else f'on {member.host}'}, and leave it running:"
         yield command(("mkdir", "-p", member.directory), *fill, ("volgraph", "serve", path))
     yield "\nWhen the servers are running, finish here:"
@@ -614,16 +648,10 @@ async def _bring_into_use(args: argparse.Namespace) -> bool:
         raise UsageError(f"{args.spec} has no mirror or pool")
     nodes = children_first(cluster)
     roots = {node.name: await _root_of(args, node.name, bricks_of(graph)) for node in nodes if not node.below}
-    used = [name for name, root in roots.items() if root.in_use]
-    if used and len(used) < len(roots) and any(node.remote for node in nodes):
-        fact = f"{', '.join(used)} already belongs to a volume that {', '.join(sorted(roots.keys() - used))} is not in"
-        raise refusal(errno.EEXIST, fact, Remedy("serve a directory that no other volume uses"), _resume(args, "then"))
-    for name, root in roots.items():
-        if root.clusters and root.clusters.isdisjoint(node.name for node in nodes):
-            fact = f"{name} already belongs to a volume that is named {', '.join(sorted(root.clusters))}"
-            raise refusal(errno.EEXIST, fact, Remedy("to see its spec, run init on the server, with the directory"))
+    _refuse_other_volumes(args, nodes, roots)
+    is_new = not any(root.in_use for root in roots.values())
     filled = [name for name, root in roots.items() if root.has_files]
-    if not used and cluster in mirrors_in(nodes):
+    if is_new and cluster in mirrors_in(nodes):
         caution = Remedy("until then, do not mount, list or heal the volume: that merges the members too")
         if not args.merge:
             _refuse_merge(filled, _resume(args, "to combine them", merge=True), caution)
@@ -634,14 +662,31 @@ async def _bring_into_use(args: argparse.Namespace) -> bool:
         except anyio.get_cancelled_exc_class():
             report("interrupted: the volume is incomplete", [_resume(args, "to continue"), caution])
             raise
-    args = _with_top(args, cluster.name)
+    empty = _replicas_to_fill(nodes, filled) if is_new else []
+    return await _heal_and_convert(_with_top(args, cluster.name), roots, empty)
+
+
+def _refuse_other_volumes(args: argparse.Namespace, nodes: Sequence[Translator], roots: Mapping[str, Root]) -> None:
+    """Raise EEXIST if a member belongs to another volume."""
+    used = [name for name, root in roots.items() if root.in_use]
+    if used and len(used) < len(roots) and any(node.remote for node in nodes):
+        fact = f"{', '.join(used)} already belongs to a volume that {', '.join(sorted(roots.keys() - used))} is not in"
+        raise refusal(errno.EEXIST, fact, Remedy("serve a directory that no other volume uses"), _resume(args, "then"))
+    for name, root in roots.items():
+        if root.clusters and root.clusters.isdisjoint(node.name for node in nodes):
+            fact = f"{name} already belongs to a volume that is named {', '.join(sorted(root.clusters))}"
+            raise refusal(errno.EEXIST, fact, Remedy("to see its spec, run init on the server, with the directory"))
+
+
+async def _heal_and_convert(args: argparse.Namespace, roots: Mapping[str, Root], empty: Sequence[str]) -> bool:
+    """Run the first heal, then convert to strict-writes if the spec asks for it. Return whether both succeeded."""
     graph, is_strict = without_self_heal(await linked(args, args.spec)), False
     if isinstance(graph.top, ModeUser):  # only the default rules merge existing files, so the conversion comes last
         is_strict, graph.top.strict_writes = graph.top.strict_writes, False
     if not (is_strict and any(root.is_strict for root in roots.values())):
         async with volume_on(graph, args.wait, args.spec, brief=True) as volume:
             try:
-                if not await _first_heal(args, volume, [] if used else _replicas_to_fill(nodes, filled)):
+                if not await _first_heal(args, volume, empty):
                     if is_strict:
                         print(*hints([Remedy("to run the commands that resolve it, turn strict-writes off meanwhile")]))
                     return False
@@ -709,7 +754,7 @@ async def _first_heal(args: argparse.Namespace, volume: Volume, empty: Sequence[
 
     Accepting a replica marks it as incomplete first, so that it never serves alone after an interruption.
     """
-    nodes, words = volume.graph.nodes, SpecWords(args.spec)
+    nodes = volume.graph.nodes
     is_pool = bool(find_all(nodes, Checkable))
     if inactive := [each.name for node in nodes for each in members_of(node).values() if not each.active]:
         status = Remedy("to see why", ("volgraph", "status", SPEC))
@@ -719,6 +764,14 @@ async def _first_heal(args: argparse.Namespace, volume: Volume, empty: Sequence[
             await volume.admin.accept(name)
         healed = await volume.heal(verify=not is_pool, progress=lambda step: line.healed(len(step.healed)))
         found = await volume.admin.check(adopt=True) if is_pool else []
+    return _report_first_heal(args, volume.graph, healed, found, is_pool)
+
+
+def _report_first_heal(
+    args: argparse.Namespace, graph: Graph, healed: HealReport, found: Sequence[Finding], is_pool: bool
+) -> bool:
+    """Print what the first heal did and what it left. Return whether it left nothing."""
+    words = SpecWords(args.spec)
     adopted = {each.path for each in found if each.kind == "adopted"}
     copied = {item.gfid for item in healed.healed} - {ROOT_GFID}
     if count := len(adopted or copied):
@@ -727,9 +780,11 @@ async def _first_heal(args: argparse.Namespace, volume: Volume, empty: Sequence[
     output = list(found_lines(notable, words, limit=SHOWN))
     if not healed.clean:
         output += lines_of(healed, words, healed=False, limit=SHOWN)
-        output += (*lines(*obstacles(healed, ()), spec=words), *foreign_owner_hints(volume.graph, healed))
+        output += (*lines(*obstacles(healed, ()), spec=words), *foreign_owner_hints(graph, healed))
     is_done = healed.clean and not is_left(found)
-    for text in (*output, *([] if is_done else hints([_resume(args, "when that is resolved")]))):
+    if not is_done:
+        output += hints([_resume(args, "when that is resolved")])
+    for text in output:
         print(text)
     return is_done
 

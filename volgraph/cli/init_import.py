@@ -254,10 +254,11 @@ class Import:
     def _require_one_pool(self, bricks: Sequence[Brick]) -> None:
         """Without the namespace, the only evidence is that each disk of a pool has all of its directories."""
         filled = [brick for brick in bricks if brick.directories]
-        for brick in filled if not self._merge else ():
-            if brick.directories.isdisjoint(filled[0].directories):
-                fact = f"{_listed([filled[0], brick])} share no directory, so they seem to be from different pools"
-                raise refusal(errno.EINVAL, fact, ONE_VOLUME, Remedy("to make one pool of them, add --merge"))
+        if not self._merge:
+            for brick in filled:
+                if brick.directories.isdisjoint(filled[0].directories):
+                    fact = f"{_listed([filled[0], brick])} share no directory, so they seem to be from different pools"
+                    raise refusal(errno.EINVAL, fact, ONE_VOLUME, Remedy("to make one pool of them, add --merge"))
 
     def _leaf(self, member: Member, name: str) -> str:
         member = attrs.evolve(member, name=self._unique(name))

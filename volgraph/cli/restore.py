@@ -86,9 +86,12 @@ async def restore(args: argparse.Namespace) -> int:
 
 
 def _check_flags(args: argparse.Namespace, path: str) -> None:
-    for flag in WRITING_FLAGS if args.list or args.check else ():
-        if getattr(args, flag) not in (None, False):
-            raise UsageError(f"restore --{'list' if args.list else 'check'} does not take --{flag.replace('_', '-')}")
+    if args.list or args.check:
+        for flag in WRITING_FLAGS:
+            if getattr(args, flag) not in (None, False):
+                raise UsageError(
+                    f"restore --{'list' if args.list else 'check'} does not take --{flag.replace('_', '-')}"
+                )
     if args.to == "":
         raise UsageError("DIR is empty", "name a directory of the volume, such as /restored")
     if args.anyway and args.to:

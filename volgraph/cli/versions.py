@@ -65,16 +65,7 @@ async def versions(args: argparse.Namespace) -> int:
             found = await _below(volume, where.path)
         risks = {path: risk for path, st in found if (risk := await _risk_of(volume, path, st))}
         for path, st in found:
-            is_directory = stat.S_ISDIR(st.st_mode)
-            size = "directory" if is_directory else f"{st.st_size:,} byte{'' if st.st_size == 1 else 's'}"
-            if args.discard:
-                if path in risks and risks[path].of_many == WITHOUT_FILE:
-                    print(printable(f"{'discarding':11}  {name_of(path)}  {risks[path].of_one}"), flush=True)
-                await (volume.rmtree(path) if is_directory else volume.unlink(path))
-            elif path in risks:
-                size += f", {risks[path].of_one}"
-            about = f"{size}  {when(st.st_mtime_ns // 10**9)}"
-            print(printable(f"{'discarded' if args.discard else 'kept':11}  {name_of(path)}  {about}"))
+            await _list_or_discard(volume, path, st, risks.get(path), args.discard)
         version = next((path for path, st in found if not stat.S_ISDIR(st.st_mode)), "")
         file = version and await _real_file_of(volume, version)
         directory = next((path for path, st in found if stat.S_ISDIR(st.st_mode)), "")
@@ -87,6 +78,20 @@ async def versions(args: argparse.Namespace) -> int:
     for line in found_lines([each for each in strays if count_conflict_copies_among([each])], words):
         print(line)  # a unify lists its mirrors' conflict copies only after its next heal
     return 0
+
+
+async def _list_or_discard(volume: Volume, path: str, st: os.stat_result, risk: Risk | None, discard: bool) -> None:
+    """Print the line for one conflict copy, and remove it if `discard` is set."""
+    is_directory = stat.S_ISDIR(st.st_mode)
+    size = "directory" if is_directory else f"{st.st_size:,} byte{'' if st.st_size == 1 else 's'}"
+    if discard:
+        if risk and risk.of_many == WITHOUT_FILE:
+            print(printable(f"{'discarding':11}  {name_of(path)}  {risk.of_one}"), flush=True)
+        await (volume.rmtree(path) if is_directory else volume.unlink(path))
+    elif risk:
+        size += f", {risk.of_one}"
+    about = f"{size}  {when(st.st_mtime_ns // 10**9)}"
+    print(printable(f"{'discarded' if discard else 'kept':11}  {name_of(path)}  {about}"))
 
 
 def _advice(
@@ -108,7 +113,8 @@ def _advice(
     if directories:
         rename = ("volgraph", "mv", f"{SPEC}:{directories[0]}", f"{SPEC}:{own_name}")
         yield Remedy("a directory may have files that exist nowhere else; to keep it", rename)
-    yield Remedy("to remove one", ("volgraph", "rm", *["-r"] * (not files), f"{SPEC}:{(files or directories)[0]}"))
+    operands = [f"{SPEC}:{files[0]}"] if files else ["-r", f"{SPEC}:{directories[0]}"]
+    yield Remedy("to remove one", ("volgraph", "rm", *operands))
     counts = Counter(risk.of_many for risk in risks)
     at_risk = "".join(f", {count:,} of them {what}" for what, count in counts.items())
     purpose = f"to remove them all{at_risk}{', directories too' * bool(directories)}"

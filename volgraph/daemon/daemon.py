@@ -82,7 +82,8 @@ def _ways_back(top: Translator) -> tuple[Remedy, ...]:
     """Return the remedies for the offline servers and bricks below a node."""
     problems = causes(top)
     needs_restart = any(problem.code == Code.MISCONFIGURED for problem in problems)
-    return (*remedies_in(problems), *[Remedy("then restart this process")] * needs_restart)
+    remedies = tuple(remedies_in(problems))
+    return (*remedies, Remedy("then restart this process")) if needs_restart else remedies
 
 
 # --- service manager notifications; see sd_notify(3) ------------------------------------------------------------------

@@ -374,12 +374,13 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
         found = (dirs, files) if detail else (list(dirs), list(files))
         if topdown:
             yield path, *found
-        for name in found[0] if maxdepth != 1 else ():  # the caller may have pruned this list
-            below = self._walk(
-                os.path.join(path, name), maxdepth and maxdepth - 1, topdown, on_error, detail, above, **kwargs
-            )
-            async for step in below:
-                yield step
+        if maxdepth != 1:
+            for name in found[0]:  # the caller may have pruned this list
+                below = self._walk(
+                    os.path.join(path, name), maxdepth and maxdepth - 1, topdown, on_error, detail, above, **kwargs
+                )
+                async for step in below:
+                    yield step
         if not topdown:
             yield path, *found
 

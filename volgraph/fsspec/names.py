@@ -225,9 +225,10 @@ class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no type
         refuse_loss(sources, targets)
         for old, new in zip(sources, targets, strict=True):
             await refuse_link_onto_its_file(self._vol, old, new)
-        for path in (*sources, *targets) if self._intrans else ():
-            self.transaction.refuse_if_stopped(path)
-            self.transaction.pending.refuse_to_use(path)
+        if self._intrans:
+            for path in (*sources, *targets):
+                self.transaction.refuse_if_stopped(path)
+                self.transaction.pending.refuse_to_use(path)
         for old, new in zip(sources, targets, strict=True):
             await self._vol.lstat(old)  # raise ENOENT before creating a directory for it
             try:

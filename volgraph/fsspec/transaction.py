@@ -30,7 +30,7 @@ from volgraph.graph.logs import get_logger
 from ..sync.volume import VolumeSync
 from .files import PendingWrite, close_all_layers, hidden_sibling
 from .volumes import SharedVolume
-from .workarounds import Owner, deferred_signals, stack_of, waiting_for_this_thread
+from .workarounds import TransactionOwner, deferred_signals, stack_of, waiting_for_this_thread
 
 # --- undo records for removals and moves ------------------------------------------------------------------------------
 # A removed entry is hidden in its directory until the transaction ends.
@@ -247,7 +247,7 @@ def defer_rollback(changes: Iterable[Change]) -> str:
         each.leave()  # recovering from the outage may need a spec edit
     for shared in {each.shared for each in again}:
         shared.before_each_call(partial(_retry_rollback, deque(each for each in again if each.shared is shared)))
-    return "\n".join([_rollback_message(left), *[WILL_RETRY] * bool(again)])
+    return f"{_rollback_message(left)}\n{WILL_RETRY}" if again else _rollback_message(left)
 
 
 def _retry_rollback(changes: deque[Change]) -> bool:
@@ -360,7 +360,7 @@ class VolumeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no typ
     """
 
     files: deque[Change]
-    owner: Owner
+    owner: TransactionOwner
     volume: Hashable
 
     def __init__(self, fs: Any, **options: Any) -> None:
@@ -394,7 +394,7 @@ class VolumeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no typ
                 outer._end(commit=False)
             outer.state = State.IDLE
         self._outer, self.pending = outer, Pending() if outer is None else outer.pending
-        self.owner, self.volume, self.function = Owner(), self.fs._which_volume(), function
+        self.owner, self.volume, self.function = TransactionOwner(), self.fs._which_volume(), function
         around.set((*(each for each in around.get() if each.state is not State.IDLE), self))
         self.state, _open[self] = State.OPEN, None
 
@@ -447,7 +447,7 @@ class VolumeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no typ
 
     def complete(self, commit: bool = True) -> None:
         if self.state is State.IDLE:  # it only has files opened with `autocommit=False`
-            self.owner = Owner()
+            self.owner = TransactionOwner()
         self._end(commit)
 
     def _end(self, commit: bool, cause: BaseException | None = None) -> None:
@@ -503,6 +503,10 @@ class VolumeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no typ
 
     def _commit(self) -> None:
         """Commit the writes first and the removals last, so that an error can still restore what was removed."""
+        self._commit_writes()
+        self._commit_removals()
+
+    def _commit_writes(self) -> None:
         written = [each for each in self.files if not isinstance(each, Removed)]
         close_all_layers(each for each in written if isinstance(each, PendingWrite) and each.is_whole)
         paths = list(dict.fromkeys(each.path for each in written))
@@ -513,6 +517,8 @@ class VolumeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no typ
                 if done := paths.index(each.path):
                     error.add_note(f"{done:,} of {len(paths):,} files are already committed, up to {paths[done - 1]}")
                 raise
+
+    def _commit_removals(self) -> None:
         removed = [each for each in self.files if isinstance(each, Removed)]
         self.files.clear()
         for move in [each for each in removed if isinstance(each, Moved)]:

@@ -65,7 +65,7 @@ class Opened:
         """
         self.volume._catch_up()
         files = [os.fsdecode(file.name) for file in self.volume._wrapped._files]
-        return files or ["a call or a transaction"] * bool(self.users)
+        return ["a call or a transaction"] if self.users and not files else files
 
 
 @define(eq=False)

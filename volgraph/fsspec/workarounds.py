@@ -41,7 +41,7 @@ def stack_of(frame: FrameType | None) -> list[FrameType]:
     return stack
 
 
-class Owner:
+class TransactionOwner:
     """The thread or task that created this object.
 
     A task is identified by its outermost coroutine, which works for asyncio and trio and is visible to other threads.

@@ -70,7 +70,8 @@ class Interrupts:
     def _poll(self) -> None:
         watched, self._watched, self._timer = self._watched, set(), None
         for unique in watched & self.running.keys():
-            if has_fatal_signal(self.running[unique][0]):
+            pid, *_ = self.running[unique]
+            if has_fatal_signal(pid):
                 self._abandon(unique)
             else:
                 self.watch(unique)

@@ -127,7 +127,8 @@ def _mounted_by_fusermount(directory: str, source: str, flags: Set[str], allow_o
         f"subtype={TYPE.partition('.')[2]}",
         f"fsname={name}",
     ]
-    options += ["allow_other"] * allow_other
+    if allow_other:
+        options.append("allow_other")
     ours, theirs = socket.socketpair()
     with ours, theirs:
         environment = {**os.environ, "_FUSE_COMMFD": str(theirs.fileno())}
@@ -162,7 +163,8 @@ def unmount(directory: str, *, detach: bool = False, abort: bool = False) -> Non
     if os.geteuid() == 0:
         _call("umount2", os.fsencode(directory), DETACH * detach | FORCE * abort | NO_FOLLOW)
     else:
-        _fusermount("-u", *["-z"] * detach, "--", directory)
+        flags = ["-u", "-z"] if detach else ["-u"]
+        _fusermount(*flags, "--", directory)
 
 
 def open_abort_file(point: MountPoint) -> int | None:

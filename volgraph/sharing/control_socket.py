@@ -112,8 +112,9 @@ class ControlSockets:
             for directory in left:
                 control = self._control_sockets.pop(directory)
                 control.close()
-                for session in control.sessions if directory in bricks else ():
-                    session.use_other_socket()
+                if directory in bricks:
+                    for session in control.sessions:
+                        session.use_other_socket()
 
     async def _open_socket(self, brick: LocalDisk) -> ControlSocket:
         if not brick.may_hang:

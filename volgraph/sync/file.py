@@ -34,7 +34,7 @@ LINE_BYTES = 4096
 BufferedFile: TypeAlias = io.BufferedReader | io.BufferedWriter | io.BufferedRandom
 
 
-class Owner(Protocol):
+class OwningVolume(Protocol):
     """What a file needs from its volume."""
 
     def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
@@ -66,7 +66,7 @@ class FileSync(Unpicklable, Blocking, io.RawIOBase):
     _layers: tuple[ref[BufferedFile | io.TextIOWrapper], ...] = ()
     """The buffer and the text layer that `VolumeSync.open` has stacked on this file, lowest first."""
 
-    def __init__(self, file: File, volume: Owner) -> None:
+    def __init__(self, file: File, volume: OwningVolume) -> None:
         self._wrapped = file
         self._seen: File | type[Ended] = file
         self._owner = volume

@@ -7,13 +7,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping
-from typing import TypeAlias
+from typing import NamedTuple
 
 from volgraph.graph import Graph
 from volgraph.graph.admin import Attached, LocalDisk, find_all
 
-Overlap: TypeAlias = tuple[str, str, str]
-"""A brick's name, the relation (`is` or `lies inside`), and the other brick's name."""
+
+class Overlap(NamedTuple):
+    brick: str
+    relation: str
+    """The verb for a message: `is` or `lies inside`."""
+    other: str
 
 
 def bricks_of(graph: Graph) -> dict[str, str]:
@@ -33,12 +37,12 @@ def overlaps(directories: Mapping[str, str]) -> Iterator[Overlap]:
     for name, directory in directories.items():
         other = found.setdefault(_identity(os.path.realpath(directory)), name)
         if other != name:
-            yield name, "is", other
+            yield Overlap(name, "is", other)
     for name, directory in directories.items():
         above = os.path.dirname(os.path.realpath(directory))
         while above != os.path.dirname(above):
             if (outer := found.get(_identity(above))) is not None:
-                yield name, "lies inside", outer
+                yield Overlap(name, "lies inside", outer)
                 break
             above = os.path.dirname(above)
 

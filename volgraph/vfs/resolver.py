@@ -285,16 +285,19 @@ class PathResolver:
         trail = [ROOT_LOC, *directories]
         for _ in range(len(directories) + (found is not None)):
             todo.popleft()
+        return await self._walk_from(trail, found, todo, follow, file)
+
+    async def _walk_from(
+        self, trail: list[Loc], found: Place | None, todo: deque[bytes], follow: bool, file: bool
+    ) -> Place:
+        """Resolve the components in `todo`, after the directories in `trail` and the entry `found`, if any."""
         links = 0
         while todo or found:
             place, found = found, None
             if place is None:
                 name = todo.popleft()
                 if name in (b"", b".", b".."):
-                    if name:
-                        await self._search(trail[-1])
-                    if name == b"..":
-                        del trail[max(1, len(trail) - 1) :]
+                    await self._step_dots(trail, name)
                     continue
                 if file and len(todo) == 1 and not todo[0]:
                     await self._search(trail[-1])
@@ -306,12 +309,7 @@ class PathResolver:
                 return place
             if place.iatt.is_symlink and (todo or follow):
                 links += 1
-                target = await self.target(place)
-                if links > SYMLINKS_MAX or not target:
-                    raise fail(errno.ELOOP if target else errno.ENOENT)
-                if target.startswith(b"/"):
-                    del trail[1:]
-                todo.extendleft(reversed(steps(target, slash=True)))
+                await self._expand_symlink(place, trail, todo, links)
                 continue
             if not todo:
                 return place
@@ -319,6 +317,22 @@ class PathResolver:
                 raise fail(errno.ENOTDIR)
             trail.append(place.loc)
         return await self._directory(trail)
+
+    async def _step_dots(self, trail: list[Loc], name: bytes) -> None:
+        """Apply an empty component, `.` or `..` to the trail."""
+        if name:
+            await self._search(trail[-1])
+        if name == b"..":
+            del trail[max(1, len(trail) - 1) :]
+
+    async def _expand_symlink(self, place: Place, trail: list[Loc], todo: deque[bytes], links: int) -> None:
+        """Put a symlink's target in front of `todo`. `links` counts the symlinks followed, including this one."""
+        target = await self.target(place)
+        if links > SYMLINKS_MAX or not target:
+            raise fail(errno.ELOOP if target else errno.ENOENT)
+        if target.startswith(b"/"):
+            del trail[1:]
+        todo.extendleft(reversed(steps(target, slash=True)))
 
     async def _lookup_cached_path(self, path: bytes) -> tuple[list[Loc], Place | None]:
         """Look up a plain path in one round trip, as far as its directories are cached.

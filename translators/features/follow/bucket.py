@@ -359,9 +359,10 @@ class BucketTarget(Target):
 
     async def list(self, prefix: str, visit: Callable[[str, str], object]) -> None:
         await self._connect()
-        for abandoned in tuple(self._in_flight) if not prefix else ():  # it could change an object after the listing
-            with suppress(OSError):
-                await abandoned
+        if not prefix:
+            for abandoned in tuple(self._in_flight):  # it could change an object after the listing
+                with suppress(OSError):
+                    await abandoned
         try:
             await self._list(self._stores.quick, prefix, visit)
         except OSError as error:

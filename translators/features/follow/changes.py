@@ -125,8 +125,9 @@ class Changes:
 
     def _ended(self, args: tuple[Any, ...]) -> None:
         self.record(changed := _named_by(args))
-        for watch in self._watches.get(changed[0][0], ()) if self._watches and changed else ():
-            watch.rewritten |= _rewrites(args, watch)
+        if self._watches and changed:
+            for watch in self._watches.get(changed[0][0], ()):
+                watch.rewritten |= _rewrites(args, watch)
 
 
 def _rewrites(args: tuple[Any, ...], watch: Watch) -> bool:

@@ -184,9 +184,11 @@ class Follow(Translator, HoldsSecrets, Placed):
             if shared := [node.name for node in theirs if node in own]:
                 yield "target", f"'{shared[0]}' is part of the volume that is copied", "give the target its own brick"
             for disk in find_all(theirs, LocalDisk).values():
-                for node, other in find_all(own, LocalDisk).items() if not shared else ():
-                    if _is_nested(disk.directory, other.directory):
-                        yield "target", f"the directories of the target and of '{node.name}' overlap", "use another one"
+                if not shared:
+                    for node, other in find_all(own, LocalDisk).items():
+                        if _is_nested(disk.directory, other.directory):
+                            fact = f"the directories of the target and of '{node.name}' overlap"
+                            yield "target", fact, "use another one"
         else:
             yield None, "features/follow needs a target", "add: option url s3://BUCKET/PREFIX, or: option target VOLUME"
 

@@ -229,8 +229,9 @@ class Follower(Following, Diagnosable):
         await sender.round(verify=request is not None and request.verify, retry=request is not None, relist=relist)
         if relist:
             self._listed_at = now
-        async for todo in paced(catalog.skipped() if before.since and not self._has_finished_a_round else ()):
-            catalog.set_todo(todo.path, todo._replace(since=min(todo.since, before.since)))
+        if before.since and not self._has_finished_a_round:
+            async for todo in paced(catalog.skipped()):
+                catalog.set_todo(todo.path, todo._replace(since=min(todo.since, before.since)))
         if before.error:
             log.warning("%s: %s is reachable again", self._node.name, self._settings.location)
         unscanned_since = (before.since or began) if sender.scanner.failure else 0
@@ -392,12 +393,13 @@ class Follower(Following, Diagnosable):
         await self._save_summary()
 
     def _report_sent(self, path: bytes) -> None:
-        for heal in self._heals if path else ():
-            if len(heal.report.healed) < LISTED_MAX:
-                heal.report.healed.append(item := self._item(path))
-                heal.request.progress(HealReport([item]))
-            else:
-                heal.report.unlisted += 1
+        if path:
+            for heal in self._heals:
+                if len(heal.report.healed) < LISTED_MAX:
+                    heal.report.healed.append(item := self._item(path))
+                    heal.request.progress(HealReport([item]))
+                else:
+                    heal.report.unlisted += 1
 
     def _item(self, path: bytes, reason: str = "") -> HealItem:
         return HealItem(NULL_GFID, (self._node.name,), reason=reason, path=NamedPath(b"/" + path))

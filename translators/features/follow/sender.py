@@ -209,8 +209,9 @@ class Sender:
             raise self._delete_error
 
     async def _send_all(self, retry: bool) -> None:
-        async for todo in paced(self._catalog.skipped() if retry else ()):
-            self._catalog.set_todo(todo.path, todo._replace(retry_at=0.0))
+        if retry:
+            async for todo in paced(self._catalog.skipped()):
+                self._catalog.set_todo(todo.path, todo._replace(retry_at=0.0))
         await self._remove()
         small_sent, all_sent = ReplyFuture[None](), ReplyFuture[None]()
 
@@ -493,12 +494,7 @@ class Sender:
     async def _sent_row(self, entry: Entry, todo: Todo, reader: VersionReader) -> Row:
         """Upload an object unless the target has its contents, and return its row."""
         catalog, path, old = self._catalog, entry.path, self._catalog.row(entry.path)
-        key = upload_key(path) if self._store.key is None and stat.S_ISREG(entry.mode) else None
-        if key is not None and catalog.is_obstructed(key):
-            if not todo.attempts:
-                self._was_obstructed = True
-                raise Skipped("another object is in its way on the target")
-            key = None
+        key = self._readable_key(entry, todo)
         if old and not todo.forced and old.is_current(entry) and catalog.is_intact(old):
             is_placed = key in (None, old.key) or self.doubt
             return old if is_placed else await self._objects.reuse(old, key) or old
@@ -514,6 +510,18 @@ class Sender:
         except Unstable:
             await reader.describe_growing()
             return await self._put(path, key, reader)
+
+    def _readable_key(self, entry: Entry, todo: Todo) -> str | None:
+        """Return the key that names a file by its path, or None if it cannot have one."""
+        if self._store.key is not None or not stat.S_ISREG(entry.mode):
+            return None
+        key = upload_key(entry.path)
+        if key is None or not self._catalog.is_obstructed(key):
+            return key
+        if not todo.attempts:
+            self._was_obstructed = True
+            raise Skipped("another object is in its way on the target")
+        return None
 
     async def _stored_version(self, path: bytes, key: str | None, reader: VersionReader) -> Row | None:
         """Return the row of a file, if the target has its present contents anywhere."""

@@ -673,8 +673,9 @@ class Store:
         await self.verify()
         for key, fault in self.damage.items():
             log.warning("%s: replacing the index, because of %s: %s", self.location, key, fault)
-        for key in filter(SEGMENT.fullmatch, self._meta) if self.damage else ():
-            self.add_stray(key)
+        if self.damage:
+            for key in filter(SEGMENT.fullmatch, self._meta):
+                self.add_stray(key)
         first, time, batch, self._snapshot_rows = self._last + 1, self.history.next_time(0), _Batch(), 0
         async for record in paced(self.history.records()):
             if batch.is_full:

@@ -382,7 +382,9 @@ async def _add_replica(folder: Path, server: Server, verdicts: Verdicts) -> None
         result = await anyio.run_process(line, cwd=folder, stderr=subprocess.STDOUT, check=False)
         facts = [each for each in os.fsdecode(result.stdout).splitlines() if not each.startswith("hint:")]
         say(_indented("\n".join(facts[-NAMES_SHOWN:])))
-        verdicts.check(f"volgraph {name} has succeeded", [f"exit status {result.returncode}"] * bool(result.returncode))
+        verdicts.check(
+            f"volgraph {name} has succeeded", [f"exit status {result.returncode}"] if result.returncode else []
+        )
 
     async with _staying(folder, server.port, "keep") as keeper, anyio.create_task_group() as tasks:
         await keeper.until("keeping")

@@ -145,8 +145,9 @@ class Demo:
         say(f"   $ volgraph {shlex.join(words)}")
         status, output = await self._run(*words)
         lines = [line for line in output.splitlines() if line]
-        for line in (lines if len(lines) <= LINES_SHOWN else [*lines[:3], "...", lines[-1]]) if shown else ():
-            say(f"     {line}")
+        if shown:
+            for line in lines if len(lines) <= LINES_SHOWN else [*lines[:3], "...", lines[-1]]:
+                say(f"     {line}")
         if bool(status) is not fails:
             self._verdicts.check(f"volgraph {words[0]} {'fails' if fails else 'succeeds'}", lines or ["it does not"])
 

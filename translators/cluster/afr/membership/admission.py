@@ -28,7 +28,7 @@ import attrs
 from volgraph.graph._attrs import define, field, frozen
 
 from ..superblock import NO_ID, Identity
-from .state import Admission, Members, Reject, Rejection, State
+from .state import Admission, IdentityWrite, Members, Reject, Rejection, State
 
 Identities: TypeAlias = Mapping[int, Identity | None]
 """The identity of each child that has replied, or None if it has none."""
@@ -345,7 +345,7 @@ def _first_use(identities: Identities, ids: tuple[bytes, ...], serving: frozense
     if len(identities) < len(ids):
         return Admission(admitted, first_use=True)
     if identities[0] is None:
-        return Admission(admitted, first_use=True, write=(0, Identity(NO_ID, ids), os.XATTR_CREATE))
+        return Admission(admitted, first_use=True, write=IdentityWrite(0, Identity(NO_ID, ids), os.XATTR_CREATE))
     others = [child for child in range(1, len(ids)) if child not in written]
     child, flags = (others[0], os.XATTR_CREATE) if others else (0, 0)
-    return Admission(admitted, first_use=True, write=(child, Identity(ids[child], ids), flags))
+    return Admission(admitted, first_use=True, write=IdentityWrite(child, Identity(ids[child], ids), flags))

@@ -304,9 +304,10 @@ class StaleMarkers:
     def _newer(self, identity: Identity | None, serving: Collection[int]) -> tuple[str, ...]:
         """Return the names of the newer replicas if another client's marker forbids using this disk without them."""
         here = {self.afr.replicas.keys.pending[each] for each in serving}
-        for newer in _read_markers(identity.own) if identity is not None else ():
-            if here.isdisjoint(newer):
-                return tuple(sorted(key.removeprefix("trusted.afr.") for key in newer))
+        if identity is not None:
+            for newer in _read_markers(identity.own):
+                if here.isdisjoint(newer):
+                    return tuple(sorted(key.removeprefix("trusted.afr.") for key in newer))
         return ()
 
 

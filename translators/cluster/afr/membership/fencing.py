@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, KeysView,
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, ParamSpec, TypeAlias, TypeVar
+from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 from volgraph.graph import (
     Answers,
@@ -71,7 +71,12 @@ def enough(answered: Mapping[int, int], before: Collection[int], good: Collectio
     return any(quorum.met(group) and not group.isdisjoint(good) for group in groups.values())
 
 
-Unlock: TypeAlias = tuple[Lock, Call, str]
+class Unlock(NamedTuple):
+    lock: Lock
+    call: Call
+    domain: str
+
+
 """A lock, with the call and domain that took it."""
 
 
@@ -212,16 +217,14 @@ class Fencing:
         unlock = withdraw
         while self.timeout and (missing := answers.missing()):
             silent = {replicas.index[outcome.child] for outcome, _ in missing}
-            answered = {replicas.index[outcome.child]: outcome.errno for outcome in answers.outcomes}
-            others = {child: code for child, code in answered.items() if child not in silent}
-            decided = enough(others, before, good, replicas.quorum)
+            decided = enough(self._errnos_except(answers, silent), before, good, replicas.quorum)
             if silent <= self.fenced and (decided or withdraw is not None):
                 if withdraw is not None:
                     withdraw()
                 self._fence_stragglers(answers)
                 break
-            if decided and deadline == math.inf and (withdraw is not None or not self.fencing_suspended):
-                deadline = clock.monotonic() + self.timeout
+            if decided and deadline == math.inf:
+                deadline = self._deadline() if withdraw is None else clock.monotonic() + self.timeout
             if await self._answer_or_fence(missing, deadline - clock.monotonic()):
                 continue
             if withdraw is None:
@@ -229,13 +232,22 @@ class Fencing:
                 break
             withdraw()
             withdrawn = [outcome for outcome, _ in missing]
-            withdraw, deadline = None, math.inf if self.fencing_suspended else clock.monotonic() + self.timeout
+            withdraw, deadline = None, self._deadline()
         outcomes = await answers.all()
         for outcome in withdrawn:
             if outcome.ok and unlock is not None:
                 unlock()  # the grant was in flight, or the child cannot withdraw a blocked request
                 outcome.value, outcome.error = None, fail(errno.ECANCELED, outcome.child.name)
         return outcomes
+
+    def _errnos_except(self, answers: Answers[R], silent: Collection[int]) -> dict[int, int]:
+        """Return the errno of each replica that has replied."""
+        errnos = {self._replicas.index[outcome.child]: outcome.errno for outcome in answers.outcomes}
+        return {child: code for child, code in errnos.items() if child not in silent}
+
+    def _deadline(self) -> float:
+        """Return when a replica that stays silent from now on is fenced."""
+        return math.inf if self.fencing_suspended else self._clock.monotonic() + self.timeout
 
     async def _answer_or_fence(self, missing: Collection[tuple[Outcome[R], ReplyFuture[R]]], seconds: float) -> bool:
         """Wait for the next reply or a new fence. Return False on timeout."""
@@ -329,9 +341,10 @@ class Fencing:
 
     def give(self, answers: Answers[Any], children: Collection[int], lock: Lock, call: Call, domain: str) -> None:
         """Send an unlock. For a fenced replica it is deferred until all its replies have arrived."""
-        for child in children if self.fences else ():
-            if child in self.fences:
-                self.fences[child].unlocks.append((lock, call, domain))
+        if self.fences:
+            for child in children:
+                if child in self.fences:
+                    self.fences[child].unlocks.append(Unlock(lock, call, domain))
         lock.give(answers, self.unfenced(children), call, domain)
 
     def unfenced(self, children: Collection[int]) -> Sequence[Translator]:

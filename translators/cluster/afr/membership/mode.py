@@ -87,7 +87,8 @@ def require_matching_mode(afr: ReplicaSet, leaving: int | None = None) -> None:
     """Before a membership change, raise EINVAL if the spec disagrees with a replica other than `leaving`."""
     members = afr.replicas.members
     is_unconverted = not any(member.marked_strict for member in members)
-    for child in sorted(members.rejected_as(*MODE_CONFLICTS, *[Reject.UNCONVERTED] * is_unconverted) - {leaving}):
+    reasons = MODE_CONFLICTS | {Reject.UNCONVERTED} if is_unconverted else MODE_CONFLICTS
+    for child in sorted(members.rejected_as(*reasons) - {leaving}):
         name, rejection = members[child].name, members[child].rejection
         assert rejection is not None
         raise mode_refusal(rejection, name, bool(members.admitted))

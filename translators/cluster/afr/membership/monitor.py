@@ -48,7 +48,7 @@ from .admission import UsedDisks, admit, agreeing, is_on_no_list, without_restor
 from .clients import registration_keys
 from .generations import Generations
 from .mode import conflict_of, is_empty
-from .state import FAULTS, Admission, Event, Member, Reject, Rejection, State
+from .state import FAULTS, Admission, Event, IdentityWrite, Member, Reject, Rejection, State
 
 log = get_logger("afr")
 
@@ -104,7 +104,7 @@ class MembershipMonitor:
         self._writing: object | None = None
         """A token for the identity write in flight, or None."""
         self._first_use = False
-        self._next_write: tuple[int, Identity, int] | None = None
+        self._next_write: IdentityWrite | None = None
         """`_first_use` and `_next_write` are from the last `Admission`."""
         self._may_mark = afr.strict_writes
         """Whether this client may mark an empty volume as strict: once, and only before it has used the volume."""
@@ -510,11 +510,12 @@ class MembershipMonitor:
         gave it, so the other replicas still recognize it.
         """
         identities = self._members.identities
-        for child in identities if self.checking else ():
-            if identities[child] is None and (volume_id := self._channels[child].volume_id):
-                for other in filter(None, map(identities.get, sorted(self._members.admitted))):
-                    if other.at(child) == volume_id:
-                        return child, Identity(volume_id, other.everyone)
+        if self.checking:
+            for child in identities:
+                if identities[child] is None and (volume_id := self._channels[child].volume_id):
+                    for other in filter(None, map(identities.get, sorted(self._members.admitted))):
+                        if other.at(child) == volume_id:
+                            return child, Identity(volume_id, other.everyone)
         return None
 
     def _write_identity(self, child: int, identity: Identity, flags: int) -> Conversation:

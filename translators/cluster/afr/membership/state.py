@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from enum import Enum, StrEnum, auto
+from typing import NamedTuple
 
 from volgraph.graph._attrs import define, field, frozen
 
@@ -140,6 +141,12 @@ class Rejection:
     """For one of the `FAULTS`, the text of the error. For `RENAMED`, the stored name."""
 
 
+class IdentityWrite(NamedTuple):
+    child: int
+    identity: Identity
+    xattr_flags: int
+
+
 @frozen
 class Admission:
     """The decision of `admission.admit`. A replica that is neither admitted nor rejected is undecided."""
@@ -148,8 +155,8 @@ class Admission:
     rejections: Mapping[int, Rejection] = field(factory=dict)
     first_use: bool = False
     """Whether the mirror is being initialized."""
-    write: tuple[int, Identity, int] | None = None
-    """At first use, the next identity to write: the child, its identity, and the setxattr flags."""
+    write: IdentityWrite | None = None
+    """At first use, the next identity to write."""
 
 
 @frozen

@@ -68,8 +68,11 @@ class StrictAdmin(AfrAdmin):
         for each in healable:
             blocks = {replica: iatt.blocks for replica, iatt in each.iatts.items() if iatt.is_file}
             missed.update(names(afr, each.stale))
-            for replica in each.stale if blocks else ():
-                lacks[afr.replicas.name_of(replica)] += (max(blocks.values()) - blocks.get(replica, 0)) * BLOCK_BYTES
+            if blocks:
+                for replica in each.stale:
+                    lacks[afr.replicas.name_of(replica)] += (
+                        max(blocks.values()) - blocks.get(replica, 0)
+                    ) * BLOCK_BYTES
         return Backlog(
             pending=round(len(found) * scale),
             conflicts=round((len(found) - len(healable)) * scale),

@@ -46,15 +46,16 @@ async def choose_source(
     else:
         raise OSError(errno.EINVAL, f"choose a copy with source={' or source='.join(sorted(choices))}")
     source = min(winners)
-    for loser in [] if resolution and resolution.discard else [min(each) for each in groups if each != winners]:
-        if not found.iatts.keys() >= {source, loser}:
-            raise fail(errno.ENOTCONN, found.gfid)
-        pair = {each: found.iatts[each] for each in (source, loser)}
-        if found.is_dir and resolution is not None:
-            await _require_no_other_entries(afr, found, source, loser)
-        has_data = pair[loser].is_file and pair[loser].size
-        if has_data and not (await compare_bytes(afr, afr.replicas.own_call(), pair)).alike:
-            await _save(afr, loser, pair[loser])
+    if not (resolution and resolution.discard):
+        for loser in [min(each) for each in groups if each != winners]:
+            if not found.iatts.keys() >= {source, loser}:
+                raise fail(errno.ENOTCONN, found.gfid)
+            pair = {each: found.iatts[each] for each in (source, loser)}
+            if found.is_dir and resolution is not None:
+                await _require_no_other_entries(afr, found, source, loser)
+            has_data = pair[loser].is_file and pair[loser].size
+            if has_data and not (await compare_bytes(afr, afr.replicas.own_call(), pair)).alike:
+                await _save(afr, loser, pair[loser])
     log.warning(
         "%s: the copies of %s differ; %s is the source: %s", afr.name, found.gfid.text, *names(afr, [source]), why
     )

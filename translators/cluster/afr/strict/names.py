@@ -235,8 +235,9 @@ class Names:
             ancestors = []
             if moved and is_move and moved.is_dir:  # so that each brick can tell whether it would form a cycle
                 ancestors = await self._recovery.ancestors(transaction, new.parent)
-            for gfid in parents if is_move else ():
-                await self._recovery.sync_path(transaction, gfid)
+            if is_move:
+                for gfid in parents:
+                    await self._recovery.sync_path(transaction, gfid)
             is_checked = (moved and moved.is_dir) or any(_checks_owner(call, parent) for parent in changed)
             others = ancestors + (self._maybe_stale(call, [moved, victim]) if is_checked else [])
             emptied = await self._settle_with_victim(transaction, parents + others, victim)

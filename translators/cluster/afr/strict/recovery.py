@@ -213,10 +213,13 @@ class Recovery:
         reliable = hold.live if len(hold.live) == hold.replicas else hold.live - self._afr.replicas.resyncing
         if not hold.settled and not hold.is_majority(reliable | hold.seen.keys()):
             raise hold.lost()
-        if hold.is_dir:
-            if not hold.settled and hold.gfid != ROOT_GFID:
-                await self._parent_of(transaction, hold.gfid)
-            return
+        if not hold.is_dir:
+            await self._require_existing_file(transaction, hold, by_name)
+        elif not hold.settled and hold.gfid != ROOT_GFID:
+            await self._parent_of(transaction, hold.gfid)
+
+    async def _require_existing_file(self, transaction: Transaction, hold: Hold, by_name: bool) -> None:
+        """A file exists if a majority has it, and is removed if a majority of complete replicas lacks it."""
         having = {replica for replica, seen in hold.seen.items() if not (by_name and seen.state.parked)}
         if hold.is_majority(having):
             return

@@ -16,7 +16,7 @@ from ..changelog import unpacked
 from ..read.inspection import ABSENT
 from ..replica_set import ReplicaSet
 from . import rules
-from .holds import DOMAIN, ask_each, copies_in, inspecting, seen_in
+from .holds import DOMAIN, Seen, ask_each, copies_in, inspecting, seen_in
 
 LOCKS_KEY = DOMAIN_PREFIX + DOMAIN
 ONLY_PARTIAL = "only partial copies of its newest version remain"
@@ -91,7 +91,7 @@ def offline(afr: ReplicaSet) -> frozenset[int]:
 
 async def survey(afr: ReplicaSet, gfid: Gfid) -> Survey:
     """Look an object up on the online replicas. This recalls no eager lock."""
-    keys, online = afr.replicas.keys, frozenset(afr.replicas.up)
+    online = frozenset(afr.replicas.up)
     call = inspecting(afr, afr.replicas.own_call().with_xdata({LOCKS_KEY: 0}))
     outcomes = await ask_each(afr, online, lambda each: afr.children[each].lookup(call, Loc(gfid)))
     seen = seen_in(afr, outcomes, gfid)
@@ -99,16 +99,12 @@ async def survey(afr: ReplicaSet, gfid: Gfid) -> Survey:
     all_replied = online and all(each.ok or each.errno in ABSENT for each in outcomes.values())
     if all_replied and all(each.state.parked for each in seen.values()):
         return Survey(gfid, Need.REMOVED, copies, iatts)
-    in_use = {
-        replica: copy._replace(dirty=False, record=copy.record._replace(intent=None))
-        for replica, copy in copies.items()
-        if copy.dirty and seen[replica].xdata.get(LOCKS_KEY)
-    }
+    in_use = _copies_in_use(copies, seen)
     copies = {**copies, **in_use}
     complete = {replica for replica, copy in rules.newest(copies).items() if not copy.record.partial}
     stale = online - complete
     for replica in complete:
-        stale |= {other for other, key in enumerate(keys.pending) if any(unpacked(seen[replica].xdata.get(key)))}
+        stale |= _blamed_by(afr, seen[replica])
     if copies and not complete:
         need = Need.SOURCE
     elif not online or rules.current(copies) != online or (stale & online and not in_use):
@@ -116,3 +112,16 @@ async def survey(afr: ReplicaSet, gfid: Gfid) -> Survey:
     else:
         need, stale = Need.IN_USE if in_use else Need.NOTHING, stale - online
     return Survey(gfid, need, copies, iatts, stale, frozenset(each.state.parent for each in seen.values()))
+
+
+def _blamed_by(afr: ReplicaSet, seen: Seen) -> set[int]:
+    return {other for other, key in enumerate(afr.replicas.keys.pending) if any(unpacked(seen.xdata.get(key)))}
+
+
+def _copies_in_use(copies: rules.Copies, seen: Mapping[int, Seen]) -> rules.Copies:
+    """Return the dirty copies that a client has locked, as they will be when it has finished."""
+    return {
+        replica: copy._replace(dirty=False, record=copy.record._replace(intent=None))
+        for replica, copy in copies.items()
+        if copy.dirty and seen[replica].xdata.get(LOCKS_KEY)
+    }

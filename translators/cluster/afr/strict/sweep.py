@@ -117,14 +117,18 @@ class Sweeper:
             await self._recovery.top_down({seen.state.parent for seen in copies}, self._commit)
         if ballot := max(seen.copy.record.ballot for seen in copies):
             await self._recovery.run({ROOT_GFID: None}, partial(self._raise_root_term, ballot))
-        call, parking = afr.replicas.own_call(), Fd(PARKING_GFID, is_dir=True)
-        for outcome in (await ask_each(afr, up, lambda each: afr.children[each].fsyncdir(call, parking))).values():
-            if outcome.error is not None:
-                raise outcome.error
+        await self._sync_parking(up)
         after = await self._nameless(up)
         if epoch != afr.replicas.epoch:
             raise OSError(errno.EAGAIN, "a replica came or went")
         return {gfid: entries for gfid, entries in after.items() if _state(entries) == _state(before.get(gfid, {}))}
+
+    async def _sync_parking(self, up: frozenset[int]) -> None:
+        afr = self._afr
+        call, parking = afr.replicas.own_call(), Fd(PARKING_GFID, is_dir=True)
+        for outcome in (await ask_each(afr, up, lambda each: afr.children[each].fsyncdir(call, parking))).values():
+            if outcome.error is not None:
+                raise outcome.error
 
     async def _nameless(self, replicas: frozenset[int]) -> Parked:
         """Return the objects that are parked or absent on each of these replicas."""
