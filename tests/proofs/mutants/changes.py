@@ -31,7 +31,14 @@ from volgraph.translators.cluster.afr.changelog import Keys, Kind, Update, packe
 from volgraph.translators.cluster.afr.quorum import Quorum
 from volgraph.translators.cluster.afr.txn import change as change_module
 from volgraph.translators.cluster.afr.txn.change import Change
+from volgraph.translators.cluster.afr.txn.participants import Participants
 from volgraph.translators.cluster.afr.txn.transaction import Transaction
+
+
+def without_assertions() -> AbstractContextManager[object]:
+    """Disable a transaction's own assertions, so that the search has to find the bug by its effect."""
+    return mock.patch.object(Participants, "assert_invariants", return_value=None)
+
 
 # --- quorum ----------------------------------------------------------------------------------------------------------
 
@@ -41,7 +48,7 @@ def acks_without_post_op_quorum() -> Iterator[None]:
     enough = Transaction._enough
 
     def forgiving(self: Transaction, children: Collection[int]) -> bool:
-        return bool(self.blamed) or enough(self, children)
+        return bool(self.participants.blamed) or enough(self, children)
 
     with mock.patch.object(Transaction, "_enough", forgiving):
         yield
@@ -112,14 +119,14 @@ def judges_each_write_alone() -> Iterator[None]:
     judging = Change._judge
 
     def alone(self: Change[Any], outcomes: Any) -> Any:
-        transaction = self.transaction
-        blamed, transaction.blamed = transaction.blamed, frozenset()
-        live, good = set(transaction.live), transaction.good
+        participants = self.transaction.participants
+        blamed, participants.blamed = participants.blamed, frozenset()
+        live, good = set(participants.live), participants.good
         yield from judging(self, outcomes)
-        transaction.blamed |= blamed
-        transaction.live, transaction.good = live, good
+        participants.blamed |= blamed
+        participants.live, participants.good = live, good
 
-    with mock.patch.object(Change, "_judge", alone):
+    with mock.patch.object(Change, "_judge", alone), without_assertions():
         yield
 
 
@@ -151,14 +158,14 @@ async def two_writes_that_each_miss_another_copy() -> None:
 
 @contextmanager
 def post_op_on_children_that_failed() -> Iterator[None]:
-    happened = Transaction.happened
+    note_success = Transaction.note_success
 
     def forgetful(self: Transaction, blame: frozenset[int]) -> None:
-        live = set(self.live)
-        happened(self, blame)
-        self.live = live
+        live = set(self.participants.live)
+        note_success(self, blame)
+        self.participants.live = live
 
-    with mock.patch.object(Transaction, "happened", forgetful):
+    with mock.patch.object(Transaction, "note_success", forgetful), without_assertions():
         yield
 
 
@@ -239,7 +246,9 @@ def counts_on_pre_ops_that_failed() -> Iterator[None]:
     def pre_op(self: Transaction) -> Any:
         self.pre_op_done = True
         for target in self.marked:
-            yield self.update_phase("pre-op", self.live, target, Update(self.afr.replicas.keys.pre_op(self.kind)))
+            yield self.update_phase(
+                "pre-op", self.participants.live, target, Update(self.afr.replicas.keys.pre_op(self.kind))
+            )
         return True
 
     with mock.patch.object(Transaction, "_pre_op", pre_op):

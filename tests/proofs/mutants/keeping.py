@@ -110,7 +110,8 @@ async def a_file_that_is_closed() -> None:
 def appends_where_any_copy_ends() -> Iterator[None]:
     async def end_of_file(self: DataWriter, transaction: Any, fd: Any) -> int:
         ends: list[int] = [
-            (await self._afr.children[child].fstat(transaction.call, fd)).iatt.size for child in transaction.live
+            (await self._afr.children[child].fstat(transaction.call, fd)).iatt.size
+            for child in transaction.participants.live
         ]
         return min(ends)
 

@@ -37,12 +37,12 @@ def lifts_the_fence_at_once() -> Iterator[None]:
 
 @contextmanager
 def does_not_blame_who_is_fenced() -> Iterator[None]:
-    happened = Transaction.happened
+    note_success = Transaction.note_success
 
     def spared(self: Transaction, blame: frozenset[int]) -> None:
-        happened(self, blame - self.afr.fencing.fenced)
+        note_success(self, blame - self.afr.fencing.fenced)
 
-    with mock.patch.object(Transaction, "happened", spared):
+    with mock.patch.object(Transaction, "note_success", spared):
         yield
 
 

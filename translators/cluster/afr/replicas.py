@@ -198,7 +198,7 @@ class Inspection:
 
 
 class InFlightChange(Protocol):
-    """A change in flight."""
+    """The part of a running transaction's `Participants` that a membership change updates."""
 
     live: set[int]
     """The replicas that are still participating."""

@@ -3,6 +3,7 @@
 Modules:
 
     runner         runs the phases, and completes them if the caller is cancelled
+    participants   the role of each replica in a transaction, with its invariants
     transaction    the phases of a transaction; compound calls and deferred locking
     change         one fop within a transaction, and its verdict
     eager_lock     transactions that stay open for further changes

@@ -91,7 +91,7 @@ class Change(Generic[R]):
     @property
     def behind(self) -> frozenset[int]:
         """The stale replicas, which get the change only after a good replica has applied it."""
-        return self.transaction.behind
+        return self.transaction.participants.stale_entries
 
     @property
     def any_reply(self) -> R:
@@ -118,10 +118,11 @@ class Change(Generic[R]):
         Otherwise `judged` must be run.
         """
         transaction = self.transaction
+        participants = transaction.participants
         self.epoch = transaction.afr.replicas.epoch
-        live, every = transaction.live, transaction.afr.children
-        if transaction.file_arbiters or self.behind:
-            live = live - transaction.file_arbiters - self.behind
+        live, every = participants.live, transaction.afr.children
+        if participants.file_arbiters or self.behind:
+            live = live - participants.file_arbiters - self.behind
         nodes = every if len(live) == len(every) else [every[child] for child in sorted(live)]
         answers = self._answers = wind(nodes, self.fop, transaction.owned(self.call, self.asks), *self.args)
         return answers.flawless and self._done_everywhere(answers.outcomes)
@@ -137,10 +138,10 @@ class Change(Generic[R]):
             index = transaction.afr.replicas.index
             outcomes = {index[outcome.child]: outcome for outcome in answers.outcomes}
         else:
-            outcomes = yield Phase("op", lambda: answers, before=transaction.witnesses)
+            outcomes = yield Phase("op", lambda: answers, before=transaction.participants.live_arbiters)
             if self._done_everywhere([*outcomes.values()]):
                 return
-        if behind := self.behind & transaction.live:
+        if behind := self.behind & transaction.participants.live:
             outcomes |= yield from self.apply_to_stale(outcomes, sorted(behind))
         yield from self.probe_before_verdict(outcomes)
         yield from self._judge(outcomes)
@@ -186,26 +187,28 @@ class Change(Generic[R]):
     def _done_everywhere(self, outcomes: Sequence[Outcome[R]]) -> bool:
         """Return whether no replica is missing or blamed and all had the same result, and if so record the success."""
         transaction = self.transaction
+        participants = transaction.participants
         replicas = transaction.afr.replicas
-        missing = len(replicas.keys.pending) - len(outcomes) - len(transaction.file_arbiters)
-        if missing > 0 or transaction.blamed or not unanimous(outcomes):
+        missing = len(replicas.keys.pending) - len(outcomes) - len(participants.file_arbiters)
+        if missing > 0 or participants.blamed or not unanimous(outcomes):
             return False
-        if transaction.file_arbiters and not replicas.quorum.met(transaction.live):
+        if participants.file_arbiters and not replicas.quorum.met(participants.live):
             return False
-        self._outcomes, self.done_on = outcomes, transaction.good_in_all or transaction.good
-        if transaction.file_arbiters:
+        self._outcomes, self.done_on = outcomes, participants.fully_good or participants.good
+        if participants.file_arbiters:
             self._outcomes = {replicas.index[outcome.child]: outcome for outcome in outcomes}
         return bool(self.done_on)
 
     def _judge(self, outcomes: Outcomes) -> Phases[None]:
         """Decide whether the change succeeded, and blame the replicas that missed it."""
         transaction = self.transaction
-        for child in outcomes.keys() & transaction.blamed:
+        participants = transaction.participants
+        for child in outcomes.keys() & participants.blamed:
             del outcomes[child]  # it missed another change while this one was in flight
         fail_short_writes(outcomes)
-        fail_gfid_mismatches(outcomes, transaction.good, self.call.asked("gfid-req"))
-        quorum, file_arbiters = transaction.afr.replicas.quorum, transaction.file_arbiters
-        verdict = judge(outcomes, transaction.good, quorum, transaction.witnesses, file_arbiters)
+        fail_gfid_mismatches(outcomes, participants.good, self.call.asked("gfid-req"))
+        quorum, file_arbiters = transaction.afr.replicas.quorum, participants.file_arbiters
+        verdict = judge(outcomes, participants.good, quorum, participants.live_arbiters, file_arbiters)
         self.error = verdict.error
         if verdict.error is not None:
             if verdict.outcome_unknown:
@@ -213,13 +216,14 @@ class Change(Generic[R]):
                 self.error = outcome_unknown(verdict.error)
             return
         succeeded = verdict.succeeded
-        self._outcomes, self.done_on = outcomes, succeeded & transaction.good_in_all or succeeded & transaction.good
+        self._outcomes = outcomes
+        self.done_on = succeeded & participants.fully_good or succeeded & participants.good
         self.blame, self.missed_by = verdict.blame, verdict.blame | transaction.afr.replicas.left_out
         if self.blame:
             transaction.afr.outdated.missed(self._unaware(outcomes), self.done_on)
         if self.missed_by:
             self.journal_missed()
-        transaction.happened(self.missed_by)
+        transaction.note_success(self.missed_by)
         if self.missed_by and self.makes_object and self.object_is_new:
             yield from self._mark_new_object()
         elif self.missed_by and len(transaction.marked) > 1:
@@ -235,8 +239,8 @@ class Change(Generic[R]):
             return self.blame
         up = self.transaction.afr.replicas.up
         replied = {child for child, outcome in outcomes.items() if child in up and outcome.errno != errno.ENOTCONN}
-        self.transaction.refused_bytes |= self.blame & replied
-        return self.blame - self.transaction.refused_bytes
+        self.transaction.participants.refused_data |= self.blame & replied
+        return self.blame - self.transaction.participants.refused_data
 
     def _mark_new_object(self) -> Phases[None]:
         """Blame the replicas that missed an object's creation for its metadata and contents as well.
@@ -267,19 +271,19 @@ class Change(Generic[R]):
     def _mark(self, target: Loc, update: Update) -> Phases[None]:
         """Update an object's counters on the replicas that applied the change, and drop any that fail."""
         transaction = self.transaction
-        outcomes = yield transaction.update_phase("post-op", transaction.live, target, update)
-        transaction.live &= {child for child, outcome in outcomes.items() if outcome.ok}
+        outcomes = yield transaction.update_phase("post-op", transaction.participants.live, target, update)
+        transaction.participants.live &= {child for child, outcome in outcomes.items() if outcome.ok}
 
 
 async def run_single_change(change: Change[R]) -> Change[R]:
     """Run a change in a transaction of its own, and raise its error if it fails."""
     transaction = change.transaction
     under_way = transaction.afr.replicas.under_way
-    under_way.add(transaction)
+    under_way.add(transaction.participants)
     try:
         await transaction.run(_alone(change))
     finally:
-        transaction.steps.when_over(partial(under_way.discard, transaction))
+        transaction.steps.when_over(partial(under_way.discard, transaction.participants))
     error = change.error or transaction.error
     if error is not None:
         raise error
@@ -305,7 +309,7 @@ def plain_reply(transaction: Transaction, call: Call, epoch: int, replies: Seque
 
     `epoch` is the membership epoch in which the fop was sent.
     """
-    afr, everywhere, first = transaction.afr, transaction.good_in_all, replies[0]
+    afr, everywhere, first = transaction.afr, transaction.participants.fully_good, replies[0]
     replicas = afr.replicas
     if type(first) is Removed:
         chosen = afr.choice.of(everywhere, transaction.gfids[0]) if call.attributes else 0  # else all are identical

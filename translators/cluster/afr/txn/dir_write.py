@@ -17,7 +17,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 import attrs
 
@@ -105,6 +105,21 @@ GONE = b""
 
 
 @define(eq=False)
+class EntryRequest(Generic[R]):
+    """An entry operation before it has a transaction. Each attempt makes a new `NameChange` from it."""
+
+    call: Call
+    fop: Callable[..., Awaitable[R]]
+    args: Sequence[Any]
+    touched: Sequence[Loc]
+    """One name, or the old and new names of a rename."""
+    expected: bytes | None
+    """The encoded objects that the caller expects at the names, if the operation removes or moves something."""
+    removed_directory: Loc | None = None
+    """The directory being removed or replaced. No other operation may touch its entries meanwhile."""
+
+
+@define(eq=False)
 class NameChange(Change[R]):
     """An entry operation on `touched`: one name, or the old and new names of a rename."""
 
@@ -119,11 +134,12 @@ class NameChange(Change[R]):
     @property
     def behind(self) -> frozenset[int]:
         """Also includes replicas that missed entries in the directory to be removed, which may be empty only there."""
-        behind = self.transaction.behind
+        participants = self.transaction.participants
+        behind = participants.stale_entries
         for gfid in self.removed:
             good = self.transaction.afr.replicas.last_readable(gfid) - behind
-            if good & self.transaction.live:
-                behind |= self.transaction.live - good
+            if good & participants.live:
+                behind |= participants.live - good
         return behind
 
     def operate(self) -> Phases[None]:
@@ -143,7 +159,8 @@ class NameChange(Change[R]):
             to.wind(nodes, Translator.lookup, transaction.afr.replicas.own_call(), place)
 
         for place in [Loc(parent=loc.parent, name=loc.name) for loc in self.touched]:
-            if disagree((yield transaction.phase("look", transaction.good & transaction.live, partial(ask, place)))):
+            outcomes = yield transaction.phase("look", transaction.participants.live_good, partial(ask, place))
+            if disagree(outcomes):
                 return True
         return transaction.has_unblamed_offline
 
@@ -153,7 +170,8 @@ class NameChange(Change[R]):
             self.let_go()
 
     def try_sync(self) -> bool:
-        if self.call.asked(CHECKED_CREATE_KEY) and len(self.transaction.live) < len(self.transaction.afr.children):
+        live, children = self.transaction.participants.live, self.transaction.afr.children
+        if self.call.asked(CHECKED_CREATE_KEY) and len(live) < len(children):
             # a replica lacks the directory; a lookup will find out why
             self.error = fail(errno.EOPNOTSUPP, CHECKED_CREATE_KEY)
             return True
@@ -206,7 +224,9 @@ class NameChange(Change[R]):
         uses_glusterfs = any(node.state is State.UP and not features_of(node).native_server for node in afr.servers)
         if file.gfid == NULL_GFID or uses_glusterfs:
             return
-        stats = yield transaction.phase("look", transaction.live, partial(transaction.ask_for_attributes, target=file))
+        stats = yield transaction.phase(
+            "look", transaction.participants.live, partial(transaction.ask_for_attributes, target=file)
+        )
         if named := [child for child, each in stats.items() if each.value is not None and each.value.iatt.nlink]:
             marked = yield transaction.update_phase(
                 "post-op", named, file, afr.replicas.keys.link_blame(self.missed_by)
@@ -313,9 +333,9 @@ def _is_stale(error: OSError) -> bool:
     return error.errno == errno.ESTALE and not is_outcome_unknown(error)
 
 
-def _may_be_unseen(afr: ReplicaSet, replaced: Iatt, seen: Gfid) -> bool:
+def _may_be_unseen(afr: ReplicaSet, replaced: Iatt, expected: Gfid) -> bool:
     """Return whether a replica may hold a version that the caller has not seen. The lookup may have found an edit."""
-    return replaced.gfid != seen or not afr.replicas.all_good(replaced.gfid)
+    return replaced.gfid != expected or not afr.replicas.all_good(replaced.gfid)
 
 
 @define(eq=False)
@@ -357,16 +377,15 @@ class EntryWriter:
     async def unlink(self, call: Call, loc: Loc, gfid: Gfid, xflags: int) -> Removed:
         """Remove an entry. `gfid` is the object at the name, if known."""
         afr = self._afr
-        seen, state = expected_by(call) or expecting(loc.gfid), afr.replicas.inodes.known(gfid)
+        expected, state = expected_by(call) or expecting(loc.gfid), afr.replicas.inodes.known(gfid)
         if (
             state is not None
             and state.missed_link
             and (losing := await would_lose_last_name(afr, call, loc.parent, gfid))
         ):
-            how = call, Translator.unlink, (loc, xflags), False, {PRE_IMAGE_KEY: seen}, (loc,)
-            spared: Change[Removed] = await self._change_unshared(call, (loc,), None, how, losing)
-            return spared.reply
-        done = self.attempt((loc,), seen, Translator.unlink, call, (loc, xflags))
+            request = EntryRequest(call, Translator.unlink, (loc, xflags), (loc,), expected)
+            return (await self._change_unshared(request, without=losing)).reply
+        done = self.attempt((loc,), expected, Translator.unlink, call, (loc, xflags))
         return done if isinstance(done, Removed) else (await done).reply
 
     async def reply_for_existing(self, call: Call, done: Change[M]) -> M:
@@ -389,7 +408,7 @@ class EntryWriter:
     def attempt(
         self,
         touched: Sequence[Loc],
-        seen: bytes | None,
+        expected: bytes | None,
         fop: Callable[..., Awaitable[R]],
         call: Call,
         args: Sequence[Any],
@@ -402,8 +421,8 @@ class EntryWriter:
         afr, directory = self._afr, touched[0].parent
         shared = self._transactions.try_join_idle(directory) if touched[-1].parent == directory else None
         if shared is None:
-            return self.change(touched, None, seen, fop, call, *args)
-        asks, epoch = None if seen is None else {PRE_IMAGE_KEY: seen}, afr.replicas.epoch
+            return self.change(touched, None, expected, fop, call, *args)
+        asks, epoch = None if expected is None else {PRE_IMAGE_KEY: expected}, afr.replicas.epoch
         replies = wind_fast(afr.children, fop.__name__, (shared.owned(call, asks), *args))
         try:
             reply: R | None = plain_reply(shared, call, epoch, replies) if type(replies) is list else None
@@ -429,8 +448,8 @@ class EntryWriter:
     async def change(
         self,
         touched: Sequence[Loc],
-        emptied: Loc | None,
-        seen: bytes | None,
+        removed_directory: Loc | None,
+        expected: bytes | None,
         fop: Callable[Concatenate[Any, Call, P], Awaitable[R]],
         call: Call,
         *args: P.args,
@@ -438,25 +457,24 @@ class EntryWriter:
     ) -> Change[R]:
         """Apply an operation to one name, or to the old and new names of a rename. Raise its error if it fails.
 
-        `emptied` is the directory being removed or replaced, if any; no other operation may touch its entries
-        meanwhile. `seen` encodes the objects that the caller expects at the names, if the operation removes or moves
-        something.
+        See `EntryRequest` for the arguments.
 
         An entry that was added out of band may exist only on a replica that is blamed for other entries. A lookup shows
         it, but the good replicas cannot remove or move it. Then the entry is healed and the change is retried.
         """
         if fop not in (Translator.unlink, Translator.rmdir):
             await self._free_name(touched[-1])
-        if emptied is not None:
-            await self._empty_directory(call, emptied.gfid)
+        if removed_directory is not None:
+            await self._empty_directory(call, removed_directory.gfid)
+        request = EntryRequest(call, fop, args, touched, expected, removed_directory)
         try:
-            return await self._change(touched, emptied, seen, fop, call, args)
+            return await self._change(request)
         except FileNotFoundError as error:
-            if seen is None or is_outcome_unknown(error) or self._afr.replicas.all_good(touched[0].parent):
+            if expected is None or is_outcome_unknown(error) or self._afr.replicas.all_good(touched[0].parent):
                 raise
             if not await self._settle(touched[:1]):
                 raise
-        return await self._change(touched, emptied, seen, fop, call, args)
+        return await self._change(request)
 
     async def _free_name(self, loc: Loc) -> None:
         """Heal a new name if a good replica still has a removed object there, which lookups hide.
@@ -483,48 +501,59 @@ class EntryWriter:
                 await afr.repairs.settle_ancestors(gfid)
                 await afr.repairs.settle(gfid, b"")
 
-    async def _change(
-        self,
-        touched: Sequence[Loc],
-        emptied: Loc | None,
-        seen: bytes | None,
-        fop: Callable[..., Awaitable[R]],
-        call: Call,
-        args: Sequence[Any],
-    ) -> Change[R]:
-        first, last = touched[0], touched[-1]
+    def _new_change(self, transaction: Transaction, request: EntryRequest[R]) -> NameChange[R]:
+        prelocks = request.fop is Translator.create and self._afr.servers
+        return NameChange(
+            transaction,
+            request.call,
+            request.fop,
+            request.args,
+            makes_object=request.fop in MAKERS,
+            asks=None if request.expected is None else {PRE_IMAGE_KEY: request.expected},
+            touched=request.touched,
+            removed=() if request.removed_directory is None else (request.removed_directory.gfid,),
+            prelock_new_file=self._prelock_new_file if prelocks else None,
+        )
+
+    async def _change(self, request: EntryRequest[R]) -> Change[R]:
+        """Apply an operation in its directory's open transaction if possible, and otherwise in one of its own."""
+        first, last = request.touched[0], request.touched[-1]
         directory, names = last.parent, EntryClaim((first.name, last.name))
-        asks = None if seen is None else {PRE_IMAGE_KEY: seen}
-        removed = () if emptied is None else (emptied.gfid,)
-        how: tuple[Any, ...] = call, fop, args, fop in MAKERS, asks, touched, removed
-        if fop is Translator.create and self._afr.servers:
-            how += (self._prelock_new_file,)
-        if first.parent == directory and self._sharing_is_on and self._transactions.may_keep(directory):
-            if seen is not None and self._transactions.has_dropped_replica(directory):
-                # That replica may have the file's newest data. If it missed the removal, the file would be resurrected.
-                await self._transactions.close(directory)
-            if emptied is None:
-                shared = self._transactions.entered(directory, names) or await self._enter(call, Loc(directory), names)
-                settled_in = NO_EPOCH
-                while shared.needs_blamed_copy and settled_in != self._afr.replicas.epoch:
-                    self._transactions.leave(shared, names)
-                    settled_in = self._afr.replicas.epoch
-                    await self._settle(touched)
-                    shared = await self._enter(call, Loc(directory), names)
-                if shared.in_doubt:
-                    self._transactions.leave(shared, names)
-                    self._transactions.contended(directory, is_dir=True)
-                    self._afr.healer.wake_later()
-                    return await self._change_unshared(call, touched, emptied, how)
-                change: Change[R] = NameChange(shared, *how)
-                if not self._transactions.try_complete(shared, names, change):
-                    await self._transactions.finish(shared, names, change)
-                if change.error is not None:
-                    raise change.error
-                return change
-            if (both := await self._enter_both(call, Loc(directory), names, emptied.gfid)) is not None:
-                return await self._remove_directory(*both, names, NameChange(both[0], *how))
-        return await self._change_unshared(call, touched, emptied, how)
+        may_share = first.parent == directory and self._sharing_is_on and self._transactions.may_keep(directory)
+        if not may_share:
+            return await self._change_unshared(request)
+        if request.expected is not None and self._transactions.has_dropped_replica(directory):
+            # That replica may have the file's newest data. If it missed the removal, the file would be resurrected.
+            await self._transactions.close(directory)
+        if request.removed_directory is None:
+            return await self._change_shared(request, directory, names)
+        both = await self._enter_both(request.call, Loc(directory), names, request.removed_directory.gfid)
+        if both is None:
+            return await self._change_unshared(request)
+        outer, inner = both
+        return await self._remove_directory(outer, inner, names, self._new_change(outer, request))
+
+    async def _change_shared(self, request: EntryRequest[R], directory: Gfid, names: EntryClaim) -> Change[R]:
+        """Apply an operation in the directory's open transaction, unless that is in doubt."""
+        transactions = self._transactions
+        shared = transactions.entered(directory, names) or await self._enter(request.call, Loc(directory), names)
+        settled_in = NO_EPOCH
+        while shared.needs_blamed_copy and settled_in != self._afr.replicas.epoch:
+            transactions.leave(shared, names)
+            settled_in = self._afr.replicas.epoch
+            await self._settle(request.touched)
+            shared = await self._enter(request.call, Loc(directory), names)
+        if shared.in_doubt:
+            transactions.leave(shared, names)
+            transactions.contended(directory, is_dir=True)
+            self._afr.healer.wake_later()
+            return await self._change_unshared(request)
+        change = self._new_change(shared, request)
+        if not transactions.try_complete(shared, names, change):
+            await transactions.finish(shared, names, change)
+        if change.error is not None:
+            raise change.error
+        return change
 
     async def _know_and_settle(self, call: Call, touched: Sequence[Loc]) -> None:
         """Find the good copies of the directories, and heal the touched names where necessary."""
@@ -543,7 +572,9 @@ class EntryWriter:
     async def _make_one_copy_good_in_both(self, call: Call, directories: Sequence[Gfid]) -> None:
         """Heal the directories of a rename until one replica is good in both, if none is yet."""
         afr = self._afr
-        for gfid in directories if len(directories) > 1 else ():
+        if len(directories) < 2:
+            return
+        for gfid in directories:
             one, other = [await readable_for(afr, call, Loc(each)) for each in directories]
             if one and other and one.isdisjoint(other):
                 await afr.repairs.heal_now(gfid)
@@ -564,35 +595,28 @@ class EntryWriter:
         return healed
 
     async def _change_unshared(
-        self,
-        call: Call,
-        touched: Sequence[Loc],
-        emptied: Loc | None,
-        how: Sequence[Any],
-        without: frozenset[int] = NO_REPLICAS,
-        settled: bool = False,
-    ) -> Change[Any]:
-        """Apply an entry operation in a transaction of its own.
-
-        `how` holds the arguments of `NameChange` after the transaction. `without` are replicas that must miss the
-        operation.
-        """
-        locks = [*map(EntryLock.on, touched), *([] if emptied is None else [EntryLock(emptied, None)])]
+        self, request: EntryRequest[R], without: frozenset[int] = NO_REPLICAS, settled: bool = False
+    ) -> Change[R]:
+        """Apply an operation in a transaction of its own. `without` are replicas that must miss it."""
+        call, touched, removed_directory = request.call, request.touched, request.removed_directory
+        locks = [*map(EntryLock.on, touched)]
+        if removed_directory is not None:
+            locks.append(EntryLock(removed_directory, None))
         directories = _marked(touched)
         locked = sorted({lock.target.gfid for lock in locks})
-        with self._transactions.released(() if len(locked) == 1 and emptied is None else locked):
+        with self._transactions.released(() if len(locked) == 1 and removed_directory is None else locked):
             for gfid in locked:
                 await self._transactions.close(gfid)
             if not may_use_compound(self._afr, directories):  # otherwise the pre-op reveals the good copies
                 await self._know_and_settle(call, touched)
-            if emptied is not None:
-                await readable_for(self._afr, call, Loc(emptied.gfid))
+            if removed_directory is not None:
+                await readable_for(self._afr, call, Loc(removed_directory.gfid))
             transaction = Transaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)], settled=settled)
-            transaction.live -= without
+            transaction.participants.live -= without
             with suppress(InDoubt):
-                return await run_single_change(NameChange(transaction, *how))
+                return await run_single_change(self._new_change(transaction, request))
         await self._afr.repairs.settle_in_doubt(directories)
-        return await self._change_unshared(call, touched, emptied, how, without, settled=True)
+        return await self._change_unshared(request, without, settled=True)
 
     async def move(
         self, call: Call, old: Loc, new: Loc, spare: Callable[[Gfid], Awaitable[None]] | None = None
@@ -614,12 +638,12 @@ class EntryWriter:
                 await spare(replaced.gfid)
             directory = Loc(replaced.gfid) if replaced is not None and replaced.is_dir else None
             gone = NULL_GFID if replaced is None else replaced.gfid
-            touched, seen = (old, new), expected_by(call) or expecting(gone, old.gfid)
+            touched, expected = (old, new), expected_by(call) or expecting(gone, old.gfid)
             try:
                 if directory is None:
-                    done = self.attempt(touched, seen, Translator.rename, call, touched)
+                    done = self.attempt(touched, expected, Translator.rename, call, touched)
                 else:
-                    done = self.change(touched, directory, seen, Translator.rename, call, old, new)
+                    done = self.change(touched, directory, expected, Translator.rename, call, old, new)
                 return done if isinstance(done, Renamed) else await self.reply_for_existing(call, await done)
             except OSError as error:
                 if not _is_stale(error):
@@ -711,7 +735,7 @@ class EntryWriter:
             return None
         outer = await self._enter(call, directory, names)
         inner = transactions.entered(removed, ALL_NAMES)
-        if inner is not None and outer.live <= inner.live and not outer.in_doubt:
+        if inner is not None and outer.participants.live <= inner.participants.live and not outer.in_doubt:
             return outer, inner
         if inner is not None:
             transactions.leave(inner, ALL_NAMES)
@@ -722,7 +746,7 @@ class EntryWriter:
         self, outer: OpenTransaction, inner: OpenTransaction, names: EntryClaim, change: NameChange[Any]
     ) -> Change[Any]:
         def let_go() -> None:
-            if change.error is None and change.done_on == inner.live:
+            if change.error is None and change.done_on == inner.participants.live:
                 inner.pre_op_done = False  # its dirty flags were removed with the directory
             self._transactions.leave(inner, ALL_NAMES, closes=change.error is None)
 

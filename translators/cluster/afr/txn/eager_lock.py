@@ -80,7 +80,7 @@ class OpenTransaction(Transaction):
         """Return whether the transaction is open and every replica is participating and good."""
         if self.closing or not self.opened_at:
             return False
-        return len(self.live) == len(self.good_in_all) == len(self.afr.replicas.keys.pending)
+        return len(self.participants.live) == len(self.participants.fully_good) == len(self.afr.replicas.keys.pending)
 
     def try_enter(self, claim: Claim) -> bool:
         """Acquire a claim without waiting. Return False, doing nothing, if it overlaps an earlier one."""
@@ -93,10 +93,11 @@ class OpenTransaction(Transaction):
         """Acquire a claim, waiting for earlier overlapping ones."""
         if self.try_enter(claim):
             return
-        place = (claim, ReplyFuture[None]())
+        turn = ReplyFuture[None]()
+        place = (claim, turn)
         self._waiting.append(place)
         try:
-            await place[1]
+            await turn
         except BaseException:  # cancelled, or the graph closed: let the changes queued behind this one proceed
             if place in self._waiting:
                 self._waiting.remove(place)
@@ -223,7 +224,7 @@ class OpenTransactions:
 
         Raise ENOTCONN if the transaction has lost its quorum. Any other error is stored in the change's `error`.
         """
-        if not self._afr.replicas.quorum.met(transaction.live):
+        if not self._afr.replicas.quorum.met(transaction.participants.live):
             self.leave(transaction, claim, closes)
             raise fail(errno.ENOTCONN, f"{self._afr.name}: quorum was lost")
         try:
@@ -265,7 +266,7 @@ class OpenTransactions:
         yield from change.judged()
         yield from transaction.record_blame(change.missed_by)
         change.conclude()
-        if change.error is None and not change.missed_by <= transaction.recorded:
+        if change.error is None and not change.missed_by <= transaction.participants.blame_stored:
             change.error = transaction.error
         is_no_directory = change.error is not None and change.error.errno == errno.ENOTDIR
         self.leave(transaction, claim, closes or is_no_directory)  # a file may be removed along with its counters
@@ -342,10 +343,8 @@ class OpenTransactions:
 
         If a child refuses because it has a different file at that name, the transaction is discarded.
         """
-        if (
-            transaction.gfid in self._by_gfid or self._eager_locks_disabled
-        ):  # a retried create, or the graph is stopping
-            return
+        if transaction.gfid in self._by_gfid or self._eager_locks_disabled:
+            return  # a retried create, or the graph is stopping
         self._by_gfid[transaction.gfid] = transaction
         transaction.users = 1
         transaction.new_runner().start(self._run_prelocked(transaction))
@@ -362,7 +361,7 @@ class OpenTransactions:
     def remove_user(self, transaction: OpenTransaction, closes: bool = False) -> None:
         """Remove one user. After the last, end the transaction unless it may stay open for more changes."""
         transaction.users -= 1
-        if closes or transaction.outcome_unknown or not self._afr.replicas.quorum.met(transaction.live):
+        if closes or transaction.outcome_unknown or not self._afr.replicas.quorum.met(transaction.participants.live):
             transaction.closing = True
         if not transaction.users and (transaction.closing or not self._afr.post_op_delay):
             transaction.closing = True
@@ -537,7 +536,7 @@ class OpenTransactions:
     def has_dropped_replica(self, gfid: Gfid) -> bool:
         """Return whether the object's transaction has dropped an online replica, which refused an earlier change."""
         transaction = self._by_gfid.get(gfid)
-        return transaction is not None and not self._afr.replicas.up <= transaction.live
+        return transaction is not None and not self._afr.replicas.up <= transaction.participants.live
 
     def contended(self, gfid: Gfid, is_dir: bool) -> None:
         """Release an object's eager lock because another client wants it.
@@ -568,7 +567,7 @@ class OpenTransactions:
     def child_state_changed(self, child: int) -> None:
         """Drop a child that went down or came back from all transactions, and end them. It holds none of the locks."""
         for gfid, transaction in list(self._by_gfid.items()):
-            transaction.live.discard(child)
+            transaction.participants.live.discard(child)
             self.close_soon(gfid)
 
     def adopt(self, fd: Fd) -> None:
@@ -595,4 +594,4 @@ class OpenTransactions:
             return {}
         if not 0 < transaction.opened_at <= moment:
             return {}
-        return dict.fromkeys(transaction.live, one_change(transaction.kind))
+        return dict.fromkeys(transaction.participants.live, one_change(transaction.kind))

@@ -106,7 +106,7 @@ class DataChange(Change[R]):
         Otherwise that state would look like an out-of-band edit, and the file would be resurrected after its removal.
         """
         transaction = self.transaction
-        if full := _full_replicas(outcomes) - transaction.blamed:
+        if full := _full_replicas(outcomes) - transaction.participants.blamed:
             ask = partial(transaction.ask_for_attributes, target=transaction.marked[0])
             stats = yield transaction.phase("look", full, ask)
             self._on_full_disks = {child: each.value.iatt for child, each in stats.items() if each.value is not None}
@@ -255,7 +255,7 @@ class DataWriter:
             single = not self._afr.eager_lock or isinstance(target, Loc)
             locks = [InodeLock.for_data(target)]
             transaction = OpenTransaction(afr, Kind.DATA, locks, [target], single=single, settled=settled)
-            transaction.live -= left_out
+            transaction.participants.live -= left_out
             return transaction
 
         return await self._transactions.enter(call, target, span, begin)
@@ -272,8 +272,8 @@ class DataWriter:
     ) -> DataChange[Any]:
         if (
             not call.attributes
-            and not transaction.blamed
-            and len(transaction.live) < len(self._afr.replicas.keys.pending)
+            and not transaction.participants.blamed
+            and len(transaction.participants.live) < len(self._afr.replicas.keys.pending)
         ):
             # This is the first change that a replica misses, so its pre-image must be fetched for the journal.
             call = attrs.evolve(call, attributes=True)
@@ -287,7 +287,7 @@ class DataWriter:
         After an interrupted change, a replica that is a mirror must first settle which size it has.
         """
         call = transaction.call.with_xdata(settling(Kind.DATA)) if transaction.was_dirty else transaction.call
-        good = transaction.live & transaction.good
+        good = transaction.participants.live_good
         last = fail(errno.EIO, fd.gfid)
         while good:
             chosen = self._afr.choice.of(good, fd.gfid)
@@ -345,7 +345,7 @@ async def change_attributes(
             await readable_for(afr, call, there)
         left_out = await missed_unlink(afr, there)
         transaction = Transaction(afr, Kind.METADATA, [InodeLock.for_metadata(there)], [there], settled=settled)
-        transaction.live -= left_out
+        transaction.participants.live -= left_out
         change: Change[R] = (TimeChange if sets_time else Change)(transaction, call, fop, (there, *args))
         return (await run_single_change(change)).reply
 

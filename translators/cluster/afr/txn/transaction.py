@@ -40,6 +40,7 @@ from volgraph.graph import (
     Call,
     Fd,
     Gfid,
+    Iatt,
     Loc,
     Outcome,
     Translator,
@@ -61,6 +62,7 @@ from ..locks.internal import InodeLock, Lock
 from ..quorum import combined_error, is_unsettled
 from ..read.inspection import partial_copy_error
 from ..replica_set import ReplicaSet
+from .participants import Participants
 from .runner import Outcomes, Phase, Phases, Steps, sent
 
 
@@ -112,7 +114,7 @@ def lock_and_pre_op(transaction: Transaction) -> Phases[Sequence[tuple[int, Mapp
         lock.take(chain, (), transaction.call, transaction.domain, wait=False)
     for target in marked:
         transaction.xattrop(chain, (), target, Update(transaction.pre_op_values))
-    outcomes = yield _phase("lock and pre-op", transaction, dict.fromkeys(transaction.live, chain))
+    outcomes = yield _phase("lock and pre-op", transaction, dict.fromkeys(transaction.participants.live, chain))
     done = {child: _successes(outcome) for child, outcome in outcomes.items()}
     transaction.granted = [
         (lock, child) for child, steps in done.items() for lock, _ in zip(locks, steps, strict=False)
@@ -187,57 +189,70 @@ def _error(outcome: Outcome[Sequence[Outcome[Any]]]) -> int:
 # journal update. If only stale copies then remain, they are dropped too.
 
 
-def check_stale_copies(
-    transaction: Transaction, behind: Collection[int], records: Mapping[int, Changelog]
-) -> Phases[None]:
-    """Compare the stale copies `behind` with their pre-images, and drop those that were edited out of band.
-
-    `records` holds the changelogs of the partial copies, which show whether a heal created a copy after its pre-image
-    was journaled.
-    """
+def check_stale_copies(transaction: Transaction, stale: Collection[int]) -> Phases[None]:
+    """Compare the `stale` copies with their pre-images, and drop those that were edited out of band."""
     target, keys = transaction.marked[0], transaction.afr.replicas.keys
-    tags = {child: keys.tag(child) for child in behind}
-    asking = transaction.call.with_xdata({MISSED_KEY: page_of(target.gfid)})
-
-    def ask(to: Answers[Any], nodes: Sequence[Translator]) -> None:
-        for node in nodes:
-            if transaction.afr.replicas.index[node] not in tags:
-                to.wind([node], Translator.getxattr, asking, ROOT_LOC, MISSED_KEY)
-            else:
-                transaction.ask_for_attributes(to, [node], target)
-
-    outcomes = yield transaction.phase("look", transaction.live, ask)
-    _leave(transaction, {child: each for child, each in outcomes.items() if each.errno == errno.ENOTCONN}, behind)
-    witnesses = {child for child, outcome in outcomes.items() if outcome.ok and child not in tags}
-    held = contents_pre_images(outcomes[witness].reply for witness in sorted(witnesses))
-    holds = transaction.afr.suspects.holds
-    # A copy journaled as written by the volume was compared in an earlier transaction.
-    compared = [child for child, tag in tags.items() if tag in held and not held[tag].is_ours and child in outcomes]
-    iatts = {child: outcomes[child].reply.iatt for child in compared if outcomes[child].ok}
-    differing = [
-        child
-        for child, iatt in iatts.items()
-        if not (child in records and records[child].unchanged_since_heal(iatt))
-        and not any(holds(child, iatt, each) for each in held[tags[child]].each)
-    ]
-    if differing and len(keys.pending) > 2:
-        now = yield transaction.phase("look", witnesses, partial(transaction.ask_for_attributes, target=target))
-        present = [PreImage.of(each.reply.iatt) for each in now.values() if each.ok]
-        differing = [child for child in differing if not any(each.is_still(iatts[child]) for each in present)]
-    transaction.live -= {child for child in compared if child in differing or child not in iatts}
-    if unchanged := [child for child in iatts if child not in differing]:
-        journaled = yield transaction.update_phase(
-            "pre-op", witnesses, target, keys.heal_targets(target.gfid, unchanged)
-        )
-        _leave(transaction, {child: each for child, each in journaled.items() if not each.ok}, behind)
+    outcomes = yield transaction.phase(
+        "look", transaction.participants.live, partial(_stat_or_read_journal, transaction, stale)
+    )
+    _drop_failed(transaction, {child: each for child, each in outcomes.items() if each.errno == errno.ENOTCONN}, stale)
+    witnesses = {child for child, outcome in outcomes.items() if outcome.ok and child not in stale}
+    by_tag = contents_pre_images(outcomes[witness].reply for witness in sorted(witnesses))
+    pre_images: dict[int, PreImage] = {}
+    for child in stale:
+        pre_image = by_tag.get(keys.tag(child))
+        # A copy journaled as written by the volume was compared in an earlier transaction.
+        if pre_image is not None and not pre_image.is_ours and child in outcomes:
+            pre_images[child] = pre_image
+    iatts = {child: outcomes[child].reply.iatt for child in pre_images if outcomes[child].ok}
+    edited = yield from _edited_copies(transaction, iatts, pre_images, witnesses)
+    unchanged = [child for child in iatts if child not in edited]
+    transaction.participants.live -= pre_images.keys() - unchanged
+    if unchanged:
+        update = keys.heal_targets(target.gfid, unchanged)
+        journaled = yield transaction.update_phase("pre-op", witnesses, target, update)
+        _drop_failed(transaction, {child: each for child, each in journaled.items() if not each.ok}, stale)
 
 
-def _leave(transaction: Transaction, failed: Outcomes, behind: Collection[int]) -> None:
-    """Drop the children that failed, and also the stale copies `behind` if no other child remains."""
+def _stat_or_read_journal(
+    transaction: Transaction, stale: Collection[int], to: Answers[Any], nodes: Sequence[Translator]
+) -> None:
+    """Request the attributes from the `stale` replicas, and the object's journal from the others."""
+    target = transaction.marked[0]
+    journal_call = transaction.call.with_xdata({MISSED_KEY: page_of(target.gfid)})
+    for node in nodes:
+        if transaction.afr.replicas.index[node] in stale:
+            transaction.ask_for_attributes(to, [node], target)
+        else:
+            to.wind([node], Translator.getxattr, journal_call, ROOT_LOC, MISSED_KEY)
+
+
+def _edited_copies(
+    transaction: Transaction, iatts: Mapping[int, Iatt], pre_images: Mapping[int, PreImage], witnesses: Collection[int]
+) -> Phases[list[int]]:
+    """Return the copies in `iatts` that match neither their pre-images nor the current state on a witness."""
+    afr, incomplete = transaction.afr, transaction.participants.incomplete
+
+    def is_unchanged(child: int, iatt: Iatt) -> bool:
+        if child in incomplete and incomplete[child].unchanged_since_heal(iatt):
+            return True  # a heal created it after its pre-image was journaled
+        return any(afr.suspects.holds(child, iatt, each) for each in pre_images[child].each)
+
+    differing = [child for child, iatt in iatts.items() if not is_unchanged(child, iatt)]
+    if not differing or len(afr.replicas.keys.pending) <= 2:
+        return differing
+    stat = partial(transaction.ask_for_attributes, target=transaction.marked[0])
+    outcomes = yield transaction.phase("look", witnesses, stat)
+    current = [PreImage.of(each.reply.iatt) for each in outcomes.values() if each.ok]
+    return [child for child in differing if not any(each.is_still(iatts[child]) for each in current)]
+
+
+def _drop_failed(transaction: Transaction, failed: Outcomes, stale: Collection[int]) -> None:
+    """Drop the children that failed, and also the `stale` copies if no other child remains."""
     transaction.failures += failed.values()
-    transaction.live -= failed.keys()
-    if failed and transaction.live <= frozenset(behind):
-        transaction.live.clear()
+    transaction.participants.live -= failed.keys()
+    if failed and transaction.participants.live <= frozenset(stale):
+        transaction.participants.live.clear()
 
 
 # --- the transaction --------------------------------------------------------------------------------------------------
@@ -281,18 +296,7 @@ class Transaction:
     steps: Steps = field(init=False)
     began: int = field(init=False)
     """The value of `Replicas.moment` when the transaction was created."""
-    live: set[int] = field(init=False)
-    """The participating replicas: those that have not disconnected, failed a phase or missed a change."""
-    good: frozenset[int] = field(init=False)
-    """The replicas that are good for this kind of change."""
-    good_in_all: frozenset[int] = field(init=False)
-    """The good replicas that are not blamed for any kind of change, so their replies have correct attributes."""
-    behind: frozenset[int] = field(init=False, default=NO_REPLICAS)
-    """For entry operations: participating replicas that are stale for this directory (docs/design/replication.md)."""
-    blamed: frozenset[int] = field(init=False, default=frozenset())
-    """The replicas that missed a successful change."""
-    recorded: frozenset[int] = field(init=False, default=frozenset())
-    """The replicas in `blamed` whose blame is stored on a quorum."""
+    participants: Participants = field(init=False)
     pre_op_done: bool = field(init=False, default=False)
     """Whether the pre-op was sent, perhaps not to all replicas, so that the post-op must clear its dirty flags."""
     outcome_unknown: bool = field(init=False, default=False)
@@ -313,35 +317,14 @@ class Transaction:
     """The (lock, replica) pairs that are held."""
     queued: dict[Gfid, Update] = field(init=False, factory=dict)
     """Queued journal entries, by the object that carries the blame. They are sent with that object's next xattrop."""
-    file_arbiters: frozenset[int] = field(init=False, default=NO_REPLICAS)
-    """For data changes: the file's arbiters. They get no writes but count towards the quorum."""
     pre_op_sent: Answers[Any] | None = field(init=False, default=None)
     """The pre-op replies, if the lock and pre-op were sent before `begin`."""
     _own_dirty_max: int = field(init=False, default=1)
     """The most dirty counts that can belong to this client at its pre-op. Only a directory can have several."""
     _foreign_dirty: Mapping[int, Changelog] = field(init=False, default={})
     """The changelogs of the replicas whose dirty count exceeds `_own_dirty_max`."""
-    _asked: bool = field(init=False, default=False)
-    """Whether any replica has replied to the pre-op."""
     _not_found: dict[int, Loc | Fd] = field(init=False, factory=dict)
     """By replica, the object that it did not find when locking. The cause is checked before the pre-op."""
-    _unblamed: frozenset[int] = field(init=False)
-    """The replicas not blamed for this kind of change when the transaction began, including suspect ones."""
-    _stale_on_disk: frozenset[int] = field(init=False, default=NO_REPLICAS)
-    """The replicas that the pre-op showed to be stale for this kind of change, regardless of the cache."""
-    _lacking_bytes: frozenset[int] = field(init=False, default=frozenset())
-    """The replicas blamed for data that they missed before this transaction."""
-    _returned: frozenset[int] = field(init=False, default=frozenset())
-    """The replicas blamed for data or metadata before this transaction. Their size or mtime may be journaled."""
-    _incomplete: Mapping[int, Changelog] = field(init=False, default={})
-    """The changelogs of the replicas whose copies are flagged as partial."""
-    _refusing: frozenset[int] = field(init=False, default=frozenset())
-    """Reachable replicas that refused data, as a full disk does, and are not yet flagged as partial.
-
-    They may hold the first of several changes, or part of one. They are flagged when the blame is written.
-    """
-    refused_bytes: frozenset[int] = field(init=False, default=frozenset())
-    """All reachable replicas that refused data in this transaction. They get no further changes and no second flag."""
     _last_call: Call | None = field(init=False, default=None)
     """The last call passed to `owned`. `_last_call_owned` caches the result."""
     _last_call_owned: Call = field(init=False)
@@ -351,11 +334,12 @@ class Transaction:
         self._renew_lock_owner()
         self.steps = self.new_runner()
         self.began = self.afr.replicas.moment
-        self.live = set(self.afr.replicas.up)
-        self._unblamed = frozenset(self.live)
+        live = set(self.afr.replicas.up)
+        unblamed = frozenset(live)
         for gfid in self.gfids:  # a replica that blames another may be down now, but the cache remembers
-            self._unblamed &= self.afr.replicas.last_readable(gfid) or self._unblamed
-        self.good = self.good_in_all = self.afr.suspects.prefer_trusted(self._unblamed)
+            unblamed &= self.afr.replicas.last_readable(gfid) or unblamed
+        good = self.afr.suspects.prefer_trusted(unblamed)
+        self.participants = Participants(self.kind, self.afr.suspects, live, unblamed, good=good, fully_good=good)
         if len(self.locks) > 1:
             self.locks = sorted(self.locks, key=lambda lock: lock.order)
 
@@ -370,8 +354,8 @@ class Transaction:
         return Steps(afr.replicas.index, afr.tasks, afr.finishing, wait)
 
     def _currently_good(self) -> frozenset[int]:
-        """Return `good` without the replicas that have since missed a change of another kind."""
-        good = self.good
+        """Return the good replicas, without those that have since missed a change of another kind."""
+        good = self.participants.good
         for gfid in self.gfids:
             good = good & self.afr.replicas.last_readable(gfid) or good
         return good
@@ -379,7 +363,9 @@ class Transaction:
     @property
     def needs_blamed_copy(self) -> bool:
         """For entry operations: whether every replica is blamed, or the good ones are not a quorum."""
-        return not self._unblamed or (bool(self.behind) and not self.afr.replicas.quorum.met(self.good & self.live))
+        if not self.participants.initially_unblamed:
+            return True
+        return bool(self.participants.stale_entries) and not self.afr.replicas.quorum.met(self.participants.live_good)
 
     @property
     def was_dirty(self) -> bool:
@@ -392,20 +378,15 @@ class Transaction:
 
         That client may be active or may have died.
         """
-        if not self._foreign_dirty or self.good.isdisjoint(self._foreign_dirty):
+        if not self._foreign_dirty or self.participants.good.isdisjoint(self._foreign_dirty):
             return False
-        return len(self.good & self.live) > 1 or self.has_unblamed_offline
+        return len(self.participants.live_good) > 1 or self.has_unblamed_offline
 
     @property
     def has_unblamed_offline(self) -> bool:
         """For a transaction `in_doubt`: whether an offline server would count as a good replica when it returns."""
         offline = set(range(len(self.afr.children))) - self.afr.replicas.up if self.afr.servers else ()
         return any(not marks.pending[child][Kind.ENTRY] for marks in self._foreign_dirty.values() for child in offline)
-
-    @property
-    def witnesses(self) -> frozenset[int]:
-        """The participating arbiters."""
-        return self.file_arbiters & self.live
 
     def owned(self, call: Call, asks: Xdata | None = None) -> Call:
         """Return `call` with this transaction as lock owner and the xdata `asks` added.
@@ -427,7 +408,8 @@ class Transaction:
 
         Return False if the transaction could not begin. `error` then says why, and no lock or dirty flag remains.
         """
-        if self.pre_op_sent is None and not self._enough(self.live):
+        participants = self.participants
+        if self.pre_op_sent is None and not self._enough(participants.live):
             raise fail(errno.ENOTCONN, f"{self.afr.name}: quorum is not met")
         if self.afr.servers and may_use_compound(self.afr, self.gfids) and not self._may_skip_pre_op():
             yield from self.begin_compound()
@@ -440,16 +422,13 @@ class Transaction:
                 return False
             if self.kind is Kind.DATA:
                 yield from self._drop_shorter(unsettled)
-        if self._returned and (returned := (self._returned & self.live) - self.file_arbiters):
-            yield from check_stale_copies(self, returned, self._incomplete)
-            unflagged = (returned & self._lacking_bytes & self.live).difference(self._incomplete)
-            if unflagged and self.kind is Kind.DATA and self.good & self.live:
-                yield from self._flag_partial(unflagged)
+        if participants.stale_inode:
+            yield from self._prepare_stale_copies()
         if not self._may_proceed():
             yield from self._post_op(self.marked)
             return False
         if self.kind is Kind.ENTRY:
-            self.behind = frozenset(self.live - self.good)
+            participants.stale_entries = frozenset(participants.live - participants.good)
         return True
 
     def begin_compound(self) -> Phases[bool]:
@@ -471,7 +450,7 @@ class Transaction:
         if self.pre_op_sent is not None:
             return (yield from self._pre_op())
         yield from self._lock()
-        for _ in range(LATE_OBJECTS_MAX if self._not_found else 0):
+        for _ in range(LATE_OBJECTS_MAX):
             if not self._not_found or not self._may_proceed() or not (yield from self._found_late()):
                 break
             yield from self._lock()
@@ -498,7 +477,7 @@ class Transaction:
         """Try each lock on all replicas concurrently. On contention, release all and block for them in order."""
         for lock in self.locks:
             answers: Answers[Any] = Answers()
-            asked = sorted(self.live - self.afr.fencing.fences.keys())
+            asked = sorted(self.participants.live - self.afr.fencing.fences.keys())
             lock.take(answers, self.afr.fencing.unfenced(asked), self.call, self.domain, False)
             if answers.flawless:
                 self.granted += [(lock, child) for child in asked]
@@ -521,10 +500,10 @@ class Transaction:
         ones may be stragglers on which that client's fence keeps the lock. The free ones therefore count as holders: if
         they are a quorum, the busy ones are waited for only as long as stragglers are.
         """
-        for lock, child in [(lock, child) for lock in self.locks for child in sorted(self.live)]:
+        for lock, child in [(lock, child) for lock in self.locks for child in sorted(self.participants.live)]:
             if self.steps.abandoned:
                 return
-            if child not in self.live:
+            if child not in self.participants.live:
                 continue
             phase = self.phase("lock", [child], partial(lock.take, call=self.call, domain=self.domain, wait=True))
             phase.withdraw = partial(lock.give, Answers(), (self.afr.children[child],), self.call, self.domain)
@@ -563,18 +542,19 @@ class Transaction:
 
         In the last case, release all locks and return True, so that the caller takes them again.
         """
+        participants = self.participants
         late: set[int] = set()
         absent, self._not_found = self._not_found, {}
         for target in {target.gfid: target for target in absent.values()}.values():
-            asked = self.live | {child for child in absent if absent[child].gfid == target.gfid}
+            asked = participants.live | {child for child in absent if absent[child].gfid == target.gfid}
             ask = partial(self.ask_for_attributes, target=target)
             outcomes = yield self.phase("look", asked & self.afr.replicas.up, ask)
-            late |= {child for child, outcome in outcomes.items() if outcome.ok and child not in self.live}
-            self._drop_stale({child: outcome for child, outcome in outcomes.items() if child in self.live})
+            late |= {child for child, outcome in outcomes.items() if outcome.ok and child not in participants.live}
+            self._drop_stale({child: outcome for child, outcome in outcomes.items() if child in participants.live})
         if not late or not self._may_proceed():
             return False
         yield from self._unlock()
-        self.live |= late & self.afr.replicas.up
+        participants.live |= late & self.afr.replicas.up
         self.failures.clear()
         return True
 
@@ -589,35 +569,41 @@ class Transaction:
 
         That applies to entry and metadata changes while all replicas participate and are known to be good.
         """
+        participants = self.participants
         replicas = self.afr.replicas
-        if self.kind is Kind.DATA or not self.afr.optimistic_change_log or len(self.live) < len(replicas.keys.pending):
+        if (
+            self.kind is Kind.DATA
+            or not self.afr.optimistic_change_log
+            or len(participants.live) < len(replicas.keys.pending)
+        ):
             return False
-        return all(replicas.known_readable(gfid) == self.live for gfid in self.gfids)
+        return all(replicas.known_readable(gfid) == participants.live for gfid in self.gfids)
 
     def _may_proceed(self) -> bool:
         """Return False and set `error` if the caller was cancelled, or no quorum or no good replica remains."""
+        participants = self.participants
         if self.steps.abandoned:
             self.error = self.error or fail(errno.ECANCELED, self.afr.name)
             return False
-        if self.good.isdisjoint(self.live) and self._cache_may_be_outdated():
+        if participants.good.isdisjoint(participants.live) and self._cache_may_be_outdated():
             self.error = InDoubt()
             return False
-        if self.good and self.good.isdisjoint(self.live):
+        if participants.good and participants.good.isdisjoint(participants.live):
             index = self.afr.replicas.index  # a stale replica may have failed only because it lacks the object
-            of_good = [failure for failure in self.failures if index[failure.child] in self.good]
+            of_good = [failure for failure in self.failures if index[failure.child] in participants.good]
             self.error = combined_error(of_good or self.failures)
             return False
-        if self._incomplete and not self.good:
-            self.error = partial_copy_error(self.afr, self._incomplete)
+        if participants.incomplete and not participants.good:
+            self.error = partial_copy_error(self.afr, participants.incomplete)
             return False
-        if self.file_arbiters and not self.good:
+        if participants.file_arbiters and not participants.good:
             self.error = fail(errno.ENOTCONN, f"{self.afr.name}: no replica with the current data is online")
             return False
-        if not self._enough(self.live):
+        if not self._enough(participants.live):
             return False
-        if not self.good:
+        if not participants.good:
             self.error = ReplicasDiffer(f"{self.afr.name}: no copy of {self.gfids[0].text} is known to be good")
-        return bool(self.good)
+        return bool(participants.good)
 
     def _cache_may_be_outdated(self) -> bool:
         """Return whether only the cache rules out the participating copies, which another client may have healed.
@@ -625,9 +611,9 @@ class Transaction:
         Inspecting them again is safe only on a majority, which includes a replica that stores any blame.
         """
         quorum = self.afr.replicas.quorum
-        if self.settled or self.kind is Kind.ENTRY or not (quorum.overlaps and quorum.met(self.live)):
+        if self.settled or self.kind is Kind.ENTRY or not (quorum.overlaps and quorum.met(self.participants.live)):
             return False
-        return bool(self.live - self._stale_on_disk - self.file_arbiters)
+        return bool(self.participants.current_on_disk)
 
     # --- pre-op ------------------------------------------------------------------------------------------------------
 
@@ -642,11 +628,11 @@ class Transaction:
         for number, target in enumerate(self.marked, 1):
             answers = self.pre_op_sent
             if answers is None:
-                self.xattrop(answers := Answers(), self.afr.fencing.unfenced(self.live), target, pre_op)
+                self.xattrop(answers := Answers(), self.afr.fencing.unfenced(self.participants.live), target, pre_op)
             outcomes = self.steps.by_child(answers.outcomes) if answers.flawless else (yield sent("pre-op", answers))
             if not answers.flawless:
                 self.drop(outcomes)
-            for child in self.live:
+            for child in self.participants.live:
                 self._read_blame(child, outcomes[child].reply.values)
             if not self._may_proceed():
                 yield from self._post_op(self.marked[:number])
@@ -655,17 +641,21 @@ class Transaction:
 
     def _register_dirty(self) -> None:
         """Register this transaction's dirty flags on directories, just before the pre-op is sent."""
-        for gfid in self.gfids if self.kind is Kind.ENTRY else ():
+        if self.kind is not Kind.ENTRY:
+            return
+        for gfid in self.gfids:
             own = self.afr.replicas.announcing.setdefault(gfid, set())
-            own.add(self)
+            own.add(self.participants)
             self._own_dirty_max = max(self._own_dirty_max, len(own))
 
     def _unregister_dirty(self) -> None:
         """Unregister this transaction's dirty flags, which are about to be cleared or left to a healer."""
         announcing = self.afr.replicas.announcing
-        for gfid in self.gfids if announcing else ():
+        if not announcing:
+            return
+        for gfid in self.gfids:
             if (own := announcing.get(gfid)) is not None:
-                own.discard(self)
+                own.discard(self.participants)
                 if not own:
                     del announcing[gfid]
 
@@ -673,42 +663,19 @@ class Transaction:
         """Record from a replica's pre-op reply whom it blames and whether its own copy is partial."""
         keys = self.afr.replicas.keys
         if changelog == self.pre_op_values and not keys.arbiters:
-            self.file_arbiters, self._asked = NO_REPLICAS, True
+            self.participants.file_arbiters, self.participants.arbiters_known = NO_REPLICAS, True
             return  # it blames nobody, and no other change is in flight
         record = Changelog.read(keys, changelog)
-        lacks = [*enumerate(record.pending)]
         if record.dirty[self.kind] > self._own_dirty_max:
             self._foreign_dirty = {**self._foreign_dirty, child: record}
-        if self.kind is Kind.DATA and record.file_arbiters:
-            self._unblamed -= record.file_arbiters
-            self.good, self.good_in_all = self.good - record.file_arbiters, self.good_in_all - record.file_arbiters
-        if self.kind is Kind.DATA:  # a replica gets the data unless every copy lists it as an arbiter
-            self.file_arbiters = record.file_arbiters if not self._asked else self.file_arbiters & record.file_arbiters
-            self._asked = True
-        if any(record.incomplete) and child not in record.file_arbiters:
-            self._incomplete = {**self._incomplete, child: record}
-            lacks.append((child, record.incomplete))
-        for other, counters in lacks:
-            if any(counters):
-                if counters[Kind.DATA] and self.kind is not Kind.ENTRY:
-                    self._lacking_bytes |= {other}
-                if (counters[Kind.DATA] or counters[Kind.METADATA]) and self.kind is not Kind.ENTRY:
-                    self._returned |= {other}
-                self.good_in_all -= {other}
-                if counters[self.kind]:
-                    self._unblamed -= {other}
-                    self._stale_on_disk |= {other}
-                    # If every replica of a directory is blamed, each lacks some entries. All then count as good, and
-                    # each entry is decided separately.
-                    unblamed = self._unblamed or frozenset(self.live if self.kind is Kind.ENTRY else ())
-                    self.good = self.afr.suspects.prefer_trusted(unblamed)
+        self.participants.learn(child, record)
 
     def _unsettled_copies(self) -> frozenset[int]:
         """Return the participating copies that may differ although none is blamed.
 
         Other replicas do not matter: they are blamed for the coming change, and then healed from these.
         """
-        current = self.afr.suspects.prefer_trusted(self.live - self._stale_on_disk - self.file_arbiters)
+        current = self.afr.suspects.prefer_trusted(self.participants.current_on_disk)
         may_differ = len(current) > 1 and is_unsettled(current, self._foreign_dirty.keys(), self.afr.replicas.quorum)
         return current if may_differ else NO_REPLICAS
 
@@ -725,6 +692,17 @@ class Transaction:
                 outcomes[child] = Outcome(outcomes[child].child, error=error)
         self.drop(outcomes)
 
+    def _prepare_stale_copies(self) -> Phases[None]:
+        """Check the live stale copies for out-of-band edits, and flag those that will mix old and new data."""
+        participants = self.participants
+        stale = (participants.stale_inode & participants.live) - participants.file_arbiters
+        if not stale:
+            return
+        yield from check_stale_copies(self, stale)
+        unflagged = (stale & participants.stale_data & participants.live).difference(participants.incomplete)
+        if unflagged and self.kind is Kind.DATA and participants.live_good:
+            yield from self._flag_partial(unflagged)
+
     def _flag_partial(self, children: frozenset[int]) -> Phases[None]:
         """Flag copies that missed data as partial before they take new writes.
 
@@ -734,19 +712,14 @@ class Transaction:
             (yield self.update_phase("pre-op", children, self.marked[0], flag(self.afr.replicas.keys.incomplete)))
         )
         if self.afr.ensure_durability:
-            self.drop((yield self._sync_phase(children & self.live)))
+            self.drop((yield self._sync_phase(children & self.participants.live)))
 
     # --- results of changes ------------------------------------------------------------------------------------------
 
-    def happened(self, blame: frozenset[int]) -> None:
+    def note_success(self, blame: frozenset[int]) -> None:
         """Record a successful change that the replicas `blame` missed. They are dropped and no longer read."""
-        if blame - self.blamed:
-            self.blamed |= blame
-            if self.kind is Kind.DATA:
-                self._refusing |= blame & self.live
-            self.live -= blame
-            self.good -= blame
-            self.good_in_all -= blame
+        if blame - self.participants.blamed:
+            self.participants.blame(blame)
             for gfid in self.gfids:
                 self.afr.replicas.missed(gfid, blame)
 
@@ -764,9 +737,10 @@ class Transaction:
 
         A replica is blamed once per missed entry operation, but only once for all the data it misses.
         """
+        participants = self.participants
         if self.kind is Kind.ENTRY:
-            self.recorded -= blame
-        to_blame = (blame if self.kind is Kind.ENTRY else self.blamed) - self.recorded
+            participants.blame_stored -= blame
+        to_blame = (blame if self.kind is Kind.ENTRY else participants.blamed) - participants.blame_stored
         if to_blame:
             yield from self._add_to_counters(self.marked, to_blame, self.afr.replicas.keys.blame(to_blame, [self.kind]))
 
@@ -775,7 +749,7 @@ class Transaction:
     def end(self) -> Phases[None]:
         """Fsync overwritten data, then post-op and unlock. After an unknown outcome the dirty flags stay."""
         yield from self._close()
-        if self.outcome_unknown or self.blamed & self.afr.replicas.up:
+        if self.outcome_unknown or self.participants.blamed & self.afr.replicas.up:
             self.afr.healer.wake_later()  # a replica that stays online would not otherwise wake the healer
 
     @property
@@ -784,8 +758,11 @@ class Transaction:
 
         Always false with `laggard-timeout`, because the caller must learn of a late reply.
         """
-        everywhere = len(self.live) == len(self.afr.replicas.keys.pending)
-        return everywhere and not (self.outcome_unknown or self.blamed or self.unstable or self.afr.laggard_timeout)
+        participants = self.participants
+        everywhere = len(participants.live) == len(self.afr.replicas.keys.pending)
+        return everywhere and not (
+            self.outcome_unknown or participants.blamed or self.unstable or self.afr.laggard_timeout
+        )
 
     @property
     def ends_in_background(self) -> bool:
@@ -795,7 +772,7 @@ class Transaction:
         after the reply to the first. A caller that did not wait for that and then computed for a long time would block
         all other clients with its locks.
         """
-        return self.ends_cleanly and accept_compound(self.afr, self.live)
+        return self.ends_cleanly and accept_compound(self.afr, self.participants.live)
 
     def _close(self) -> Phases[None]:
         self.afr.changed()
@@ -820,16 +797,17 @@ class Transaction:
         In the second case an unreachable replica is not blamed, because it received all the writes. Another client may
         reach it, continue on it and blame the others, and the replicas would then blame each other.
         """
-        outcomes = yield self._sync_phase(self.live - self.file_arbiters)
+        participants = self.participants
+        outcomes = yield self._sync_phase(participants.live - participants.file_arbiters)
         kept = frozenset(child for child, outcome in outcomes.items() if outcome.ok)
-        if kept & self.good and self.afr.replicas.quorum.met(kept | self.witnesses):
-            self.happened(frozenset(range(len(self.afr.replicas.keys.pending))) - kept - self.file_arbiters)
+        if kept & participants.good and self.afr.replicas.quorum.met(kept | participants.live_arbiters):
+            self.note_success(frozenset(range(len(self.afr.replicas.keys.pending))) - kept - participants.file_arbiters)
             return True
         refused = frozenset(outcomes) - kept - {c for c, each in outcomes.items() if each.errno == errno.ENOTCONN}
         self.unsaved = combined_error([outcome for outcome in outcomes.values() if not outcome.ok])
         self.set_outcome_unknown()
-        if kept & self.good:
-            self.happened(refused)
+        if kept & participants.good:
+            self.note_success(refused)
             yield from self.record_blame(refused)
         return False
 
@@ -839,10 +817,11 @@ class Transaction:
 
     def _post_op(self, marked: Sequence[Loc | Fd]) -> Phases[None]:
         """Clear the dirty flags, blame the replicas that missed a change, and unlock."""
+        participants = self.participants
         self._unregister_dirty()
-        to_blame = self.blamed - self.recorded
-        if self.pre_op_done and not to_blame and accept_compound(self.afr, self.live):
-            yield from post_op_and_unlock(self, dict.fromkeys(self.live, len(marked)))
+        to_blame = participants.blamed - participants.blame_stored
+        if self.pre_op_done and not to_blame and accept_compound(self.afr, participants.live):
+            yield from post_op_and_unlock(self, dict.fromkeys(participants.live, len(marked)))
         elif self.pre_op_done or to_blame:
             # One xattrop, so that no crash leaves a replica with neither the dirty flag nor the blame.
             post_op = Update(self.post_op_values if self.pre_op_done else {})
@@ -858,7 +837,8 @@ class Transaction:
         The second update goes only to replicas that applied the first. If a rename is recorded in only one of its two
         directories, the counter on the moved object decides.
         """
-        children: Collection[int] = self.live
+        participants = self.participants
+        children: Collection[int] = participants.live
         for target in marked:
             answers: Answers[Any] = Answers()
             self.xattrop(answers, self.afr.fencing.unfenced(children), target, update)
@@ -867,15 +847,16 @@ class Transaction:
             outcomes = yield sent("post-op", answers)
             self.drop(outcomes)  # a replica that fails here keeps its dirty flag
             children = {child for child, outcome in outcomes.items() if outcome.ok}
-        if self._refusing:
+        if participants.to_flag_partial:
             # If a replica cannot store even this flag, the others' blame has to suffice.
-            refusing, self._refusing = self._refusing & self.afr.replicas.up, frozenset()
+            refusing, participants.to_flag_partial = participants.to_flag_partial & self.afr.replicas.up, frozenset()
             yield self.update_phase("post-op", refusing, marked[0], flag(self.afr.replicas.keys.incomplete))
         # Invalidate again: a reader may have inspected the replicas after the change but before the blame was stored.
-        for gfid in self.gfids if to_blame else ():
-            self.afr.replicas.missed(gfid, to_blame)
+        if to_blame:
+            for gfid in self.gfids:
+                self.afr.replicas.missed(gfid, to_blame)
         if not to_blame or self._enough(children):
-            self.recorded |= to_blame
+            participants.confirm_blame(to_blame)
             if self.moved is not None:
                 yield from self._forget_move(self.moved, children)
         else:
@@ -884,7 +865,9 @@ class Transaction:
 
     def _forget_move(self, moved: Loc, children: Collection[int]) -> Phases[None]:
         """Clear the moved object's counter now that both directories record the rename. A healer does it on failure."""
-        yield self.update_phase("post-op", children, moved, self.afr.replicas.keys.move_blame(self.blamed, -1))
+        yield self.update_phase(
+            "post-op", children, moved, self.afr.replicas.keys.move_blame(self.participants.blamed, -1)
+        )
 
     # --- unlock ------------------------------------------------------------------------------------------------------
 
@@ -948,7 +931,7 @@ class Transaction:
         for child, outcome in outcomes.items():
             if outcome.error is not None:
                 self.failures.append(outcome)
-                self.live.discard(child)
+                self.participants.live.discard(child)
 
     def _enough(self, children: Collection[int]) -> bool:
         """Return whether `children` are a quorum. If not, set `error` from the failures so far."""
@@ -1002,7 +985,9 @@ def take_lock(transaction: Transaction) -> None:
     """Take the deferred lock, which turns the transaction into an ordinary one."""
     afr, answers = transaction.afr, Answers[Any]()
     lock = InodeLock.for_data(transaction.marked[0])
-    lock.take(answers, afr.fencing.unfenced(transaction.live), transaction.call, transaction.domain, wait=False)
+    lock.take(
+        answers, afr.fencing.unfenced(transaction.participants.live), transaction.call, transaction.domain, wait=False
+    )
     outcomes = transaction.steps.by_child(answers.outcomes)
     transaction.locks = [lock]
     transaction.granted = [(lock, child) for child, outcome in outcomes.items() if outcome.ok]
