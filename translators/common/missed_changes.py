@@ -160,7 +160,10 @@ class PreImage:
         if self.gfid == NULL_GFID and (short := _SHORT.get(self)):
             return short
         text = _text(self.gfid, self.size, self.mtime_ns)
-        return text if self.changed is None else f"{text}:{self.changed[0]:x}:{self.changed[1] // _MS:x}"
+        if self.changed is None:
+            return text
+        size, mtime_ns = self.changed
+        return f"{text}:{size:x}:{mtime_ns // _MS:x}"
 
     @classmethod
     def from_text(cls, text: str) -> PreImage:
@@ -298,11 +301,11 @@ def unpack(packed: object) -> Iterator[MissedChange]:
     data = bytes(packed) if isinstance(packed, (bytes, bytearray, memoryview)) else b""
     at = 0
     while at + _LENGTHS.size <= len(data):
-        lengths = _LENGTHS.unpack_from(data, at)
+        name_length, copy_length, pre_image_length = _LENGTHS.unpack_from(data, at)
         name_at = at + _LENGTHS.size
-        copy_at = name_at + lengths[0]
-        pre_image_at = copy_at + lengths[1]
-        at = pre_image_at + lengths[2]
+        copy_at = name_at + name_length
+        pre_image_at = copy_at + copy_length
+        at = pre_image_at + pre_image_length
         if at > len(data):
             return
         name, copy, pre_image = data[name_at:copy_at], data[copy_at:pre_image_at], data[pre_image_at:at]

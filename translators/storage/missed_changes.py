@@ -14,7 +14,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping
 from functools import cached_property
 from itertools import islice
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import attrs
 
@@ -64,10 +64,15 @@ NAMED_MAX = 20_000
 """The maximum number of files that are tracked because a replica has them under an old name."""
 
 
+class _Listing(NamedTuple):
+    gfid: Gfid
+    names: list[bytes]
+
+
 class ChangeJournal(ABC):
     """The change journal of one brick, by object. Subclasses provide the storage."""
 
-    _listing: tuple[Gfid, list[bytes]] | None = None
+    _listing: _Listing | None = None
     """The object that was read last and its sorted names, cached because a long journal is read in many pages."""
 
     _named: dict[Gfid, set[str]] | None = None
@@ -225,17 +230,18 @@ class ChangeJournal(ABC):
         For one replica, stop after `most` names and return False if entries remain.
         """
         left, forgotten = False, 0
-        for name in self._names(gfid) if copy else ():
-            parts = self._parts(gfid, name)
-            rest = {other: pre_image for other, pre_image in parts.items() if other != copy}
-            forgotten += len(rest) < len(parts)
-            if most is not None and forgotten > most:
-                return False
-            if not rest:
-                self._drop(gfid, name)
-            elif len(rest) < len(parts):
-                self._replace(gfid, name, parts, rest)
-            left = left or bool(rest)
+        if copy:
+            for name in self._names(gfid):
+                parts = self._parts(gfid, name)
+                rest = {other: pre_image for other, pre_image in parts.items() if other != copy}
+                forgotten += len(rest) < len(parts)
+                if most is not None and forgotten > most:
+                    return False
+                if not rest:
+                    self._drop(gfid, name)
+                elif len(rest) < len(parts):
+                    self._replace(gfid, name, parts, rest)
+                left = left or bool(rest)
         if not left:
             self._drop_all(gfid)
         self._listing = None
@@ -287,7 +293,7 @@ class ChangeJournal(ABC):
             del self._named[next(iter(self._named))]
 
     def _replace(self, gfid: Gfid, name: bytes, old: Parts, new: Parts) -> None:
-        if not old and self._listing is not None and self._listing[0] == gfid:
+        if not old and self._listing is not None and self._listing.gfid == gfid:
             self._listing = None
         try:
             self._keep(gfid, name, new)
@@ -305,9 +311,9 @@ class ChangeJournal(ABC):
 
     def page(self, gfid: Gfid, after: bytes) -> bytes:
         """Return one packed page of the entries for the names that follow `after`."""
-        if self._listing is None or self._listing[0] != gfid:
-            self._listing = (gfid, sorted(self._names(gfid)))
-        names = self._listing[1]
+        if self._listing is None or self._listing.gfid != gfid:
+            self._listing = _Listing(gfid, sorted(self._names(gfid)))
+        names = self._listing.names
         page = bytearray()
         for at in range(bisect_right(names, after) if after else 0, len(names)):
             parts = self._parts(gfid, names[at])

@@ -216,8 +216,9 @@ async def missed_nothing_at(
     """
     missed, named = await pre_images_at(afr, call, gfid, name), set[int]()
     unchanged = frozenset(child for child in children if missed.get(child, LACKED) == LACKED)
-    for _, blamed in await _read_all(afr, call, gfid, partial(_page, after=None)) if unchanged else ():
-        named.update(blamed)
+    if unchanged:
+        for _, blamed in await _read_all(afr, call, gfid, partial(_page, after=None)):
+            named.update(blamed)
     return (unchanged & named) - afr.replicas.resyncing
 
 

@@ -146,7 +146,8 @@ class ListingCache:
         listed = self._listed.get(key)
         if listed is None or listed.state != state or listed.until < self._clock.monotonic():
             names = defaultdict[Gfid, list[bytes]](list)
-            for name, iatt in await list_directory(self._replicas.children[child], self._replicas.own_call(), key[1]):
+            node = self._replicas.children[child]
+            for name, iatt in await list_directory(node, self._replicas.own_call(), directory.gfid):
                 names[iatt.gfid].append(name)
             self._listed.pop(key, None)
             listed = self._listed[key] = Listed(state, self._clock.monotonic() + SECONDS_MAX, names)

@@ -343,7 +343,8 @@ class AfrSettings(Translator, ModeUser):
                 if (export := node.served_volume) is not None:
                     other, client = seen.setdefault(export, (child, node))
                     if other is not child and client is not node:
-                        yield client.name, node.name, f"both reach {export[1]} of {export[0]}"
+                        server, volume = export
+                        yield client.name, node.name, f"both reach {volume} of {server}"
 
     def warnings(self) -> Sequence[str]:
         if len(self.children) == 1:

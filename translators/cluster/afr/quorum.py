@@ -463,12 +463,17 @@ def direction(copies: Mapping[int, Copy], kind: Kind, majority: int | None) -> D
     }
     sources = frozenset(j for j in complete if not accusers[j])
     if not sources and majority is not None:
-        outvoted = frozenset(j for j in members if len(accusers[j]) >= majority)
-        if outvoted and not any(accusers[j] - outvoted for j in members - outvoted):
-            sources = complete - outvoted
+        sources = complete & _majority_winners(accusers, majority)
     if not sources:
         return Direction(frozenset(), members, split=True)
     return Direction(sources, members - sources)
+
+
+def _majority_winners(accusers: Mapping[int, Set[int]], majority: int) -> frozenset[int]:
+    """Return the copies that are not outvoted, provided that some are and that only those blame them."""
+    outvoted = frozenset(child for child in accusers if len(accusers[child]) >= majority)
+    rest = frozenset(accusers) - outvoted
+    return rest if outvoted and all(accusers[child] <= outvoted for child in rest) else NO_REPLICAS
 
 
 def witnessed(copies: Mapping[int, Copy], kind: Kind) -> dict[int, int]:

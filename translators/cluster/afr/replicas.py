@@ -14,7 +14,7 @@ import errno
 import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import product
-from typing import Protocol, TypeAlias, TypeVar
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
 import attrs
 
@@ -45,12 +45,16 @@ QUICK_BYTES_MAX = 64 << 20
 """Larger files are not compared or copied while a caller waits."""
 
 
-Version: TypeAlias = tuple[int, int, int]
-"""A replica, and the mtime and size of its copy of a file."""
+class Version(NamedTuple):
+    """The state of one replica's copy of a file."""
+
+    child: int
+    mtime_ns: int
+    size: int
 
 
 def version_of(child: int, iatt: Iatt) -> Version:
-    return child, iatt.mtime_ns, iatt.size
+    return Version(child, iatt.mtime_ns, iatt.size)
 
 
 @define
@@ -598,7 +602,9 @@ class SuspectReplicas:
         if kind is Kind.DATA:
             trusted -= file_arbiters(copies)
         as_if = dict(copies)
-        for witness in trusted if suspects else ():
+        if not suspects:
+            return as_if
+        for witness in trusted:
             pending = list(copies[witness].record.pending)
             for suspect in suspects:
                 if not copies[suspect].record.pending[witness][kind]:

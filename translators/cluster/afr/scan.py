@@ -105,10 +105,11 @@ class TreeWalk:
         return self
 
     async def __anext__(self) -> Directory:
-        for iatt in self._last.objects if self._last is not None else ():
-            if iatt.is_dir and iatt.gfid not in self._seen:
-                self._seen.add(iatt.gfid)
-                self._waiting.append(iatt.gfid)
+        if self._last is not None:
+            for iatt in self._last.objects:
+                if iatt.is_dir and iatt.gfid not in self._seen:
+                    self._seen.add(iatt.gfid)
+                    self._waiting.append(iatt.gfid)
         self._last = None
         if not self._waiting:
             raise StopAsyncIteration
@@ -120,7 +121,8 @@ class TreeWalk:
 
     async def _list(self, gfid: Gfid) -> Directory:
         listings = dict[Translator, list[Entry]]()
-        for child in self._children() if callable(self._children) else self._children:
+        children = self._children() if callable(self._children) else self._children
+        for child in children:
             try:
                 with naming_full_replica(child.name):  # a listing creates handles for objects added out of band
                     listings[child] = await list_entries(child, self._call, gfid, self._needs_all)

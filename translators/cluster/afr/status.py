@@ -180,7 +180,6 @@ class AfrStatus(Diagnosable):
 
     def _remedies(self, child: int, rejection: Rejection) -> Iterator[Remedy]:
         members, name = self._members, self._name(child)
-        peer = "" if rejection.peer is None else self._name(rejection.peer)
         has_source = bool(members.admitted or members.rejected_as(Reject.INCOMPLETE) - members.resyncing)
         lost = frozenset[int]() if has_source else self._lost_witnesses()
         caveat = OVERWRITES if self.afr.strict_writes else RESURRECTS
@@ -194,6 +193,31 @@ class AfrStatus(Diagnosable):
                 yield Remedy.run(f"only if {name} is a new replica or has a new disk, to fill it", "accept", name)
             case Reject.BLANK:
                 yield Remedy(f"mount the disk of {name}, or bring another replica back online")
+            case Reject.REMOVED:
+                yield Remedy.run(f"to merge {name} with the others and list conflicts ({caveat})", "accept", name)
+            case Reject.SUPERSEDED:
+                yield Remedy(f"put the newer disk in the place of {name}, or update {SPEC} if it is out of date")
+                if has_source or lost:
+                    yield Remedy.run(f"only if this disk is to replace the newer one ({caveat})", "accept", name)
+            case Reject.ROLLED_BACK if lost:
+                yield Remedy(f"bring back the disk of {self._names(lost, 'or')}, which has the newer state")
+            case Reject.ROLLED_BACK:
+                yield Remedy.run(f"to bring {name} up to date ({caveat})", "accept", name)
+            case Reject.INCOMPLETE:
+                yield from self._incomplete_remedies(child)
+            case Reject.UNREADABLE | Reject.UNWRITABLE:
+                yield Remedy.run(f"if {name} is to be filled from the other replicas", "accept", name)
+            case Reject.BUG:
+                yield Remedy("fix the translator and restart the process; the disk needs no repair")
+            case reason if reason in mode.FACTS:
+                yield from mode.remedies_for(rejection, name, has_source)
+            case _:
+                yield from self._wrong_disk_remedies(child, rejection)
+
+    def _wrong_disk_remedies(self, child: int, rejection: Rejection) -> Iterator[Remedy]:
+        name = self._name(child)
+        peer = "" if rejection.peer is None else self._name(rejection.peer)
+        match rejection.reason:
             case Reject.FOREIGN:
                 yield check_again("check that each replica has the right disk mounted; to count their files")
             case Reject.OTHER_MIRROR:
@@ -209,30 +233,15 @@ class AfrStatus(Diagnosable):
                 yield Remedy.run(f"only if {name} has a disk of its own", "accept", name)
             case Reject.SAME_BRICK:
                 yield check_again(f"correct the host, port or directory of {name} or {peer} in {SPEC}; then")
-            case Reject.REMOVED:
-                yield Remedy.run(f"to merge {name} with the others and list conflicts ({caveat})", "accept", name)
-            case Reject.SUPERSEDED:
-                yield Remedy(f"put the newer disk in the place of {name}, or update {SPEC} if it is out of date")
-                if has_source or lost:
-                    yield Remedy.run(f"only if this disk is to replace the newer one ({caveat})", "accept", name)
             case Reject.AMBIGUOUS:
                 yield check_again("remove the older disk; to see which was used last")
-            case Reject.ROLLED_BACK if lost:
-                yield Remedy(f"bring back the disk of {self._names(lost, 'or')}, which has the newer state")
-            case Reject.ROLLED_BACK:
-                yield Remedy.run(f"to bring {name} up to date ({caveat})", "accept", name)
-            case Reject.INCOMPLETE:
-                marker = members[child].resync
-                sources = marker.sources if marker else ()
-                yield Remedy(f"bring {' and '.join(sources) or 'another replica'} back online, and heal")
-                if sources and not self.afr.strict_writes:
-                    yield Remedy.run(f"only if {' and '.join(sources)} is lost for good", "forget", sources[0])
-            case Reject.UNREADABLE | Reject.UNWRITABLE:
-                yield Remedy.run(f"if {name} is to be filled from the other replicas", "accept", name)
-            case Reject.BUG:
-                yield Remedy("fix the translator and restart the process; the disk needs no repair")
-            case reason if reason in mode.FACTS:
-                yield from mode.remedies_for(rejection, name, has_source)
+
+    def _incomplete_remedies(self, child: int) -> Iterator[Remedy]:
+        marker = self._members[child].resync
+        sources = marker.sources if marker else ()
+        yield Remedy(f"bring {' and '.join(sources) or 'another replica'} back online, and heal")
+        if sources and not self.afr.strict_writes:
+            yield Remedy.run(f"only if {' and '.join(sources)} is lost for good", "forget", sources[0])
 
     def _lost_witnesses(self) -> frozenset[int]:
         """Return the replicas that had a newer state than the rolled-back ones, if all of them are rejected too."""
@@ -294,7 +303,9 @@ class AfrStatus(Diagnosable):
             fact = f"a running client is not using replica {name} yet"
             wait = "stop no server yet, and if this persists check that all clients reach it; in a few seconds"
             problems.append(Problem(Code.NOT_IN_USE, name, fact, (check_again(wait),)))
-        for name in () if unused else await missing_clients(self.afr):
+        if unused:
+            return problems
+        for name in await missing_clients(self.afr):
             fact = f"a client of the other servers is not connected to replica {name}"
             resume = Remedy("if this persists, resume or stop the clients that are suspended")
             problems.append(Problem(Code.NOT_IN_USE, name, fact, (resume,), Impact.NOTICE))
@@ -418,7 +429,9 @@ class AfrStatus(Diagnosable):
     async def _without_journal(self) -> AsyncIterator[Problem]:
         """Yield the replicas that do not keep the journal, except in a volume that GlusterFS manages."""
         afr = self.afr
-        for child in sorted(afr.replicas.up) if afr.known_children and len(afr.children) > 1 else ():
+        if not afr.known_children or len(afr.children) < 2:
+            return
+        for child in sorted(afr.replicas.up):
             if await journal_support(afr.children[child], afr.replicas.own_call()) is not Support.FULL:
                 yield Problem("no-journal", afr.name, no_journal_warning(self._name(child)), impact=Impact.NOTICE)
 

@@ -505,8 +505,13 @@ def identities(xattrs: Xdata | None, afr: str = "") -> dict[str, Identity]:
     """
     values = _values(xattrs)
     siblings = {*values, IDENTITY.key(afr)}
-    parsed = [(parse_key(key, siblings), value) for key, value in values.items()]
-    return {key[0]: Identity.decode(value) for key, value in parsed if key is not None and key[1] is IDENTITY}
+    found = {}
+    for key, value in values.items():
+        if (parsed := parse_key(key, siblings)) is not None:
+            name, stored_field = parsed
+            if stored_field is IDENTITY:
+                found[name] = Identity.decode(value)
+    return found
 
 
 def mirror_labels(xattrs: Xdata | None) -> dict[str, Label]:

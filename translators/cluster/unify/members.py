@@ -74,9 +74,6 @@ class LocalEntryLocks:
     def __init__(self) -> None:
         self._waiting: dict[Name, deque[ReplyFuture[None]] | None] = {}
 
-    def is_taken(self, name: Name) -> bool:
-        return name in self._waiting
-
     def take_if_free(self, name: Name) -> bool:
         if name in self._waiting:
             return False

@@ -37,7 +37,9 @@ async def held(
             asked.append(child)
             # A healer tries without blocking first: a distant replica would not grant even a free lock before the
             # request is withdrawn.
-            for waits in (False, True) if wait and afr.laggard_timeout and afr.fencing.fencing_suspended else (wait,):
+            tries_first = wait and afr.laggard_timeout and afr.fencing.fencing_suspended
+            attempts = (False, True) if tries_first else (wait,)
+            for waits in attempts:
                 answers, node = Answers(), (afr.children[child],)
                 lock.take(answers, node, call, domain, waits)
                 withdraw = partial(lock.give, Answers(), node, call, domain) if waits else None

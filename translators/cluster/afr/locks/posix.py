@@ -18,7 +18,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple
 
 from volgraph.graph import (
     Answers,
@@ -56,8 +56,13 @@ GRACE_SECONDS = 1.0
 Within this time it may be only a failed attempt, which that client releases immediately.
 """
 
-Owner: TypeAlias = tuple[str, bytes, Gfid]
-"""The client, the lock owner and the object."""
+
+class FileLockOwner(NamedTuple):
+    """The owner of the fcntl locks on one file."""
+
+    client: str
+    lk_owner: bytes
+    gfid: Gfid
 
 
 class ApplicationLocks:
@@ -75,9 +80,9 @@ class ApplicationLocks:
         self.held = FdLocks()
         self._users: dict[Fd, OpenFd] = {}
         """The open fds on which a lock has ever been requested."""
-        self._requests: dict[Owner, list[Waiter]] = {}
+        self._requests: dict[FileLockOwner, list[Waiter]] = {}
         """Each owner's requests in flight."""
-        self._reacquiring: dict[Owner, ReplyFuture[None]] = {}
+        self._reacquiring: dict[FileLockOwner, ReplyFuture[None]] = {}
         """A future for each owner whose lock is being reacquired, settled when that is done.
 
         For one owner, a replica never gets a reacquisition and a new request concurrently.
@@ -101,7 +106,7 @@ class ApplicationLocks:
         slot: OpenFd | None = fd.slots.get(self._afr)
         if slot is not None:
             self._users[fd] = slot
-        owner = (call.client, call.lk_owner, fd.gfid)
+        owner = FileLockOwner(call.client, call.lk_owner, fd.gfid)
         if flock.type != LockType.UNLOCK:
             self._files.refuse_other_version(fd)  # otherwise SQLite would write its cached pages to a new journal
             await self._until_released(owner)
@@ -139,18 +144,18 @@ class ApplicationLocks:
             slot.doubt(self._all_children - on)
         return granted.reply  # type: ignore[no-any-return]
 
-    async def _until_reacquired(self, owner: Owner) -> None:
+    async def _until_reacquired(self, owner: FileLockOwner) -> None:
         """Wait until none of this owner's locks is being reacquired."""
         while owner in self._reacquiring:
             await self._reacquiring[owner]
 
-    async def _after_wait(self, fd: Fd, owner: Owner) -> None:
+    async def _after_wait(self, fd: Fd, owner: FileLockOwner) -> None:
         """Recover the fd and its locks after a blocking wait, during which replicas may have reconnected."""
         await self._files.caught_up(fd)
         await self._until_reacquired(owner)
 
     @contextmanager
-    def _request(self, fd: Fd, owner: Owner, slot: OpenFd | None) -> Iterator[Waiter]:
+    def _request(self, fd: Fd, owner: FileLockOwner, slot: OpenFd | None) -> Iterator[Waiter]:
         """Track a request of this owner for the duration of the block, or after a cancellation until it is undone."""
         waiter = Waiter(after_wait=partial(self._after_wait, fd, owner))
         self._requests.setdefault(owner, []).append(waiter)
@@ -164,12 +169,12 @@ class ApplicationLocks:
             if slot is not None and slot.missing & self._afr.replicas.up:
                 self.wake()
 
-    def _request_over(self, owner: Owner, waiter: Waiter) -> None:
+    def _request_over(self, owner: FileLockOwner, waiter: Waiter) -> None:
         self._requests[owner].remove(waiter)
         if not self._requests[owner]:
             del self._requests[owner]
 
-    async def _until_released(self, owner: Owner) -> None:
+    async def _until_released(self, owner: FileLockOwner) -> None:
         """Wait until this owner's cancelled requests are undone, so that their unlocks cannot release a new lock."""
         for waiter in list(self._requests.get(owner, ())):
             if waiter.giving_back is not None:
@@ -177,7 +182,7 @@ class ApplicationLocks:
                 waiter.giving_back.when_settled(partial(over.resolve, None))
                 await over
 
-    def _in_use(self, owner: Owner) -> frozenset[int]:
+    def _in_use(self, owner: FileLockOwner) -> frozenset[int]:
         """Return the replicas on which a request of this owner is acquiring or releasing a lock."""
         found: frozenset[int] = frozenset()
         for waiter in self._requests.get(owner, ()):
@@ -317,7 +322,7 @@ class ApplicationLocks:
     async def reacquire(self, fd: Fd, children: frozenset[int]) -> frozenset[int]:
         """Reacquire an fd's locks on those of `children` that lack them. Return the ones that now hold them all."""
         for lock in self.held.through(fd):
-            owner = (lock.client, lock.owner, fd.gfid)
+            owner = FileLockOwner(lock.client, lock.owner, fd.gfid)
             await self._until_reacquired(owner)
             wanted = children - lock.on - self._in_use(owner)
             if wanted and self.held.holds(lock):

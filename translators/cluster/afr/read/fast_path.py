@@ -181,18 +181,9 @@ def fast_lookup(
         return None
     if afr.strict_reads or afr.suspects.children or replicas.keys.arbiters:
         return None
-    first: Iatt | None = None
-    for outcome in outcomes.values():
-        reply = outcome.value
-        if reply is None or (reply.xdata and _marked(replicas.keys, reply.xdata)):
-            return None
-        if first is None:
-            first = reply.iatt
-        elif not alike(first, reply.iatt):
-            return None
-        elif afr.choice.shared and first.is_file and abs(first.mtime_ns - reply.iatt.mtime_ns) > SAME_TIME_NS:
-            return None  # see `looks_edited`
-    assert first is not None
+    first = _unanimous_object(afr, outcomes)
+    if first is None:
+        return None
     gfid, good = first.gfid, frozenset(voters)
     if (loc.name and loc.gfid not in (NULL_GFID, gfid)) or gfid in replicas.uncompared:
         return None
@@ -203,6 +194,23 @@ def fast_lookup(
     replicas.inodes[gfid].cache_all_good(epoch, moment, good, version_of(chosen, answer.iatt))
     xdata = afr.suspects.shown(answer.xdata) if gfid == ROOT_GFID else answer.xdata
     return LookedUp(answer.iatt, answer.postparent, without_own(replicas.keys, xdata))
+
+
+def _unanimous_object(afr: ReplicaSet, outcomes: Mapping[int, Outcome[LookedUp]]) -> Iatt | None:
+    """Return the first copy's attributes if all replicas have the object, agree on it and have no counters."""
+    first: Iatt | None = None
+    for outcome in outcomes.values():
+        reply = outcome.value
+        if reply is None or (reply.xdata and _marked(afr.replicas.keys, reply.xdata)):
+            return None
+        if first is None:
+            first = reply.iatt
+        elif not alike(first, reply.iatt):
+            return None
+        elif afr.choice.shared and first.is_file and abs(first.mtime_ns - reply.iatt.mtime_ns) > SAME_TIME_NS:
+            return None  # see `looks_edited`
+    assert first is not None
+    return first
 
 
 def fast_enoent(outcomes: Mapping[int, Outcome[LookedUp]], voters: Collection[int]) -> OSError | None:

@@ -10,7 +10,7 @@ import errno
 import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import TypeVar
+from typing import TypeAlias, TypeVar
 
 import attrs
 
@@ -36,7 +36,7 @@ from volgraph.graph.features import PathHint, lookup_components
 from volgraph.graph.xdata import CONTENT_KEY, SETTLE_KEY
 from volgraph.translators.common.missed_changes import LACKED, UNKNOWN
 
-from ..changelog import Kind, highest, is_dirty_key, without_own
+from ..changelog import Journal, Kind, highest, is_dirty_key, without_own
 from ..journal import LACKING, blame_contents, blame_missing_entries, merged_journal, missed_nothing_at, pre_images_at
 from ..listing import GLUSTERFS_OWN, list_directory, offer_gfid
 from ..locks.held import held
@@ -60,6 +60,27 @@ from .inspection import (
     require_quorum,
     stale_links,
 )
+
+Lookups: TypeAlias = dict[int, Outcome[LookedUp]]
+"""The outcomes of one lookup, by child index."""
+
+
+def _votes(outcomes: Lookups, voters: Collection[int]) -> Lookups:
+    return {child: outcomes[child] for child in voters if child in outcomes}
+
+
+def _objects(outcomes: Lookups) -> dict[int, Iatt]:
+    return {child: outcome.value.iatt for child, outcome in outcomes.items() if outcome.value is not None}
+
+
+def _failed_with(outcomes: Lookups, code: int) -> list[int]:
+    return [child for child, outcome in outcomes.items() if outcome.errno == code]
+
+
+def _is_blamed(copies: Mapping[int, Copy], children: Collection[int], kind: Kind) -> bool:
+    """Return whether any of the copies blames any of these children."""
+    return any(copy.record.pending[child][kind] for copy in copies.values() for child in children)
+
 
 # --- abandoned changes ------------------------------------------------------------------------------------------------
 # A live client holds a lock while its dirty flag is set, so a flag without a lock was left by a dead client.
@@ -116,37 +137,66 @@ async def assign_gfid(
     with afr.transactions.released((loc.parent,)):
         async with held(afr, have_parent, own, EntryLock.on(loc), afr.name, wait=True):
             outcomes = await look(afr, call, loc, asked)
-            good = {child: outcomes[child] for child in voters if child in outcomes}
-            known = {outcome.value.iatt.gfid for outcome in good.values() if outcome.value is not None}
-            without_gfid = [child for child, outcome in outcomes.items() if outcome.errno == errno.ENODATA]
-            saved = [child for child in without_gfid if child in good]
-            if known and without_gfid and not saved:  # a stale replica may have missed only other names
-                saved = sorted(await missed_nothing_at(afr, own, loc.parent, loc.name, without_gfid))
-            if known and not saved:
-                return  # the volume has since created another object there; a heal keeps both
-            wanted = next(iter(known)) if len(known) == 1 else call.asked("gfid-req")
-            if wanted is None:
-                raise fail(errno.ENODATA, f"{afr.name}: {loc.name!r} has no gfid yet")
-            blaming = copies_of(afr.replicas.keys, good)
-            for child in without_gfid:
-                # If the child is blamed for the previous object, that old blame would make a heal overwrite the
-                # out-of-band file. If it is resyncing, its disk may have come with old files.
-                is_old = child in afr.replicas.resyncing and len(known) == 1
-                if is_old or any(copy.record.pending[child][Kind.DATA] for copy in blaming.values()):
-                    await blame_contents(afr, own, Gfid(wanted), child, blaming)
-            outcomes = dict(zip(outcomes, await offer_gfid(call, loc, Gfid(wanted), outcomes.values()), strict=True))
-            found = [outcome.value.iatt for outcome in outcomes.values() if outcome.value is not None]
-            if not found and (unusable := [each for each in outcomes.values() if each.errno in UNUSABLE]):
-                raise fail(unusable[0].errno, loc.name)
-            if without_gfid and len(found) > 1 and all(iatt.is_file for iatt in found):
-                afr.replicas.uncompared.add(found[0].gfid)  # a common name does not make them identical
-    refusing = [child for child in saved if child in outcomes and outcomes[child].errno == errno.ENODATA]
-    if refusing and found and found[0].is_file and not call.internal:
-        await _settle_backup(afr, loc, found[0], refusing[0])
-    elif refusing and found and found[0].is_dir and not call.internal:
-        await _settle_successor(afr, loc, found[0], refusing[0])
-    elif len(found) > 1 and found[0].is_file:
-        await afr.repairs.examine(found[0].gfid)
+            assignment = await _assign_locked(afr, call, own, loc, outcomes, voters)
+    if assignment is None or not assignment.found:
+        return
+    first = assignment.found[0]
+    must_settle = assignment.refused_by and not call.internal
+    if must_settle and first.is_file:
+        await _settle_backup(afr, loc, first, assignment.refused_by[0])
+    elif must_settle and first.is_dir:
+        await _settle_successor(afr, loc, first, assignment.refused_by[0])
+    elif len(assignment.found) > 1 and first.is_file:
+        await afr.repairs.examine(first.gfid)
+
+
+@frozen
+class Assignment:
+    """The result of offering a gfid to the objects at a name."""
+
+    found: Sequence[Iatt]
+    """The copies that have a gfid now."""
+    refused_by: Sequence[int]
+    """The replicas that missed no change of the name, and whose object still has no gfid."""
+
+
+async def _assign_locked(
+    afr: ReplicaSet, call: Call, own: Call, loc: Loc, outcomes: Lookups, voters: Collection[int]
+) -> Assignment | None:
+    """Choose the gfid and offer it, while `own` holds the entry lock. Return None if that is left to a heal."""
+    votes = _votes(outcomes, voters)
+    known = {iatt.gfid for iatt in _objects(votes).values()}
+    without_gfid = _failed_with(outcomes, errno.ENODATA)
+    current = [child for child in without_gfid if child in votes]
+    if known and not current:
+        if without_gfid:  # a stale replica may have missed only other names
+            current = sorted(await missed_nothing_at(afr, own, loc.parent, loc.name, without_gfid))
+        if not current:
+            return None  # the volume has since created another object there; a heal keeps both
+    wanted = next(iter(known)) if len(known) == 1 else call.asked("gfid-req")
+    if wanted is None:
+        raise fail(errno.ENODATA, f"{afr.name}: {loc.name!r} has no gfid yet")
+    witnesses = copies_of(afr.replicas.keys, votes)
+    for child in without_gfid:
+        # If the child is blamed for the previous object, that old blame would make a heal overwrite the out-of-band
+        # file. If it is resyncing, its disk may have come with old files.
+        is_old = child in afr.replicas.resyncing and len(known) == 1
+        if is_old or _is_blamed(witnesses, [child], Kind.DATA):
+            await blame_contents(afr, own, Gfid(wanted), child, witnesses)
+    offered = await _offer(afr, call, loc, Gfid(wanted), outcomes)
+    refused_by = [child for child in current if offered[child].errno == errno.ENODATA]
+    return Assignment([*_objects(offered).values()], refused_by)
+
+
+async def _offer(afr: ReplicaSet, call: Call, loc: Loc, gfid: Gfid, outcomes: Lookups) -> Lookups:
+    """Offer `gfid` to the objects that have none, and return the new outcomes."""
+    offered = dict(zip(outcomes, await offer_gfid(call, loc, gfid, outcomes.values()), strict=True))
+    found = [*_objects(offered).values()]
+    if not found and (unusable := [each for each in offered.values() if each.errno in UNUSABLE]):
+        raise fail(unusable[0].errno, loc.name)
+    if _failed_with(outcomes, errno.ENODATA) and len(found) > 1 and all(iatt.is_file for iatt in found):
+        afr.replicas.uncompared.add(found[0].gfid)  # a common name does not make them identical
+    return offered
 
 
 async def _settle_backup(afr: ReplicaSet, loc: Loc, file: Iatt, child: int) -> None:
@@ -186,7 +236,7 @@ LOOKS_MAX = 16
 """Maximum number of attempts while other clients hold the lock. Readers do not block on it: its holder may hang."""
 
 
-def disagree(outcomes: dict[int, Outcome[LookedUp]]) -> bool:
+def disagree(outcomes: Lookups) -> bool:
     """Return whether only some replicas have the name, or they have different objects there."""
     objects = {
         None if outcome.value is None else outcome.value.iatt.gfid
@@ -198,7 +248,7 @@ def disagree(outcomes: dict[int, Outcome[LookedUp]]) -> bool:
 
 async def _locked_lookup(
     afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None, voters: Collection[int]
-) -> tuple[dict[int, Outcome[LookedUp]], bool]:
+) -> tuple[Lookups, bool]:
     """Repeat `look` for a name on which the `voters` disagreed, until they agree or the lock is obtained.
 
     If neither happens, the name is changing constantly, and the directory's dirty flag shows that. Return the outcomes,
@@ -210,7 +260,7 @@ async def _locked_lookup(
     with afr.transactions.released((loc.parent,)):
         for _ in range(LOOKS_MAX):
             outcomes = await look(afr, call, loc, asked)
-            if not disagree({child: outcomes[child] for child in voters if child in outcomes}):
+            if not disagree(_votes(outcomes, voters)):
                 break
             try:
                 async with held(afr, holders, own, lock, afr.name, wait=False):
@@ -225,16 +275,14 @@ async def _locked_lookup(
 # No counter leads a heal to them, so a lookup that meets one has it healed or journaled.
 
 
-async def _was_moved_out_with_parent(
-    afr: ReplicaSet, call: Call, loc: Loc, outcomes: Mapping[int, Outcome[LookedUp]]
-) -> bool:
+async def _was_moved_out_with_parent(afr: ReplicaSet, call: Call, loc: Loc, outcomes: Lookups) -> bool:
     """Return whether a replica has the file of this name but not its parent, although it missed no change there.
 
     The parent was then moved out of the brick, which still finds the files in it by gfid. A write through the volume
     would modify files that the user has moved out. Once the brick has the directory again, each of them counts as
     renamed out of band and becomes a separate file.
     """
-    without = {child for child, outcome in outcomes.items() if outcome.errno == errno.ESTALE} - afr.replicas.resyncing
+    without = set(_failed_with(outcomes, errno.ESTALE)) - afr.replicas.resyncing
     files = {each.value.iatt.gfid for each in outcomes.values() if each.value is not None and each.value.iatt.is_file}
     if not without or len(files) != 1:
         return False
@@ -249,7 +297,7 @@ async def _was_moved_out_of_band(
     parent: Inspection,
     directory: Directory,
     loc: Loc,
-    outcomes: dict[int, Outcome[LookedUp]],
+    outcomes: Lookups,
     iatt: Iatt,
 ) -> bool:
     """Return whether the object was renamed out of band on one replica.
@@ -258,21 +306,19 @@ async def _was_moved_out_of_band(
     files now, and a write to one must not change the other. A file that is too large to copy while a caller waits is
     not written until a heal has copied it.
     """
-    absent = {child for child, outcome in outcomes.items() if outcome.errno == errno.ENOENT}
-    gfid, absent = iatt.gfid, absent - directory.interrupted - directory.silent
+    gfid = iatt.gfid
+    absent = set(_failed_with(outcomes, errno.ENOENT)) - directory.interrupted - directory.silent
     if not absent or not (iatt.is_dir or await _has_other_name(afr, gfid, absent)):
         return False
     in_same_directory = iatt.is_dir and not absent.isdisjoint(afr.replicas.resyncing)
-    if any(copy.record.pending[child][Kind.ENTRY] for copy in parent.copies.values() for child in absent):
+    if _is_blamed(parent.copies, absent, Kind.ENTRY):
         if await _was_only_missed(afr, parent, loc, gfid, absent):
             return False
         missed = await merged_journal(afr, afr.replicas.own_call(), loc.parent)
-        absent -= {child for parts in missed.values() for child, pre_image in parts.items() if pre_image.gfid == gfid}
-        absent -= {child for child, pre_image in missed.get(loc.name, {}).items() if pre_image == UNKNOWN}
-        blamed = {child for child, pre_image in missed.get(loc.name, {}).items() if pre_image != LACKED}
+        absent -= _may_have_missed_move(missed, loc.name, gfid)
         # A replica that is blamed for this name may have missed a move from another directory, so finding the object
         # under its old name there proves nothing.
-        in_same_directory = in_same_directory or bool(absent & blamed)
+        in_same_directory |= any(missed.get(loc.name, {}).get(child, LACKED) != LACKED for child in absent)
     if not absent:
         return False
     has_sibling = (iatt.is_dir or in_same_directory) and await _has_sibling_name(afr, gfid, loc, absent)
@@ -284,6 +330,12 @@ async def _was_moved_out_of_band(
             afr.replicas.parted.add(gfid)
         return False
     return True
+
+
+def _may_have_missed_move(journal: Journal, name: bytes, gfid: Gfid) -> set[int]:
+    """Return the replicas that are journaled with this object at any name, or with an unknown one at `name`."""
+    with_object = {child for parts in journal.values() for child, pre_image in parts.items() if pre_image.gfid == gfid}
+    return with_object | {child for child, pre_image in journal.get(name, {}).items() if pre_image == UNKNOWN}
 
 
 async def _was_only_missed(afr: ReplicaSet, parent: Inspection, loc: Loc, gfid: Gfid, absent: Collection[int]) -> bool:
@@ -322,19 +374,17 @@ async def _has_sibling_name(afr: ReplicaSet, gfid: Gfid, loc: Loc, children: Col
     return False
 
 
-def _record_lacking(
-    afr: ReplicaSet, parent: Inspection, loc: Loc, outcomes: dict[int, Outcome[LookedUp]], holders: Sequence[int]
-) -> None:
+def _record_lacking(afr: ReplicaSet, parent: Inspection, loc: Loc, outcomes: Lookups, holders: Sequence[int]) -> None:
     """Journal, for the next heal, that replicas which are not blamed yet lack a name or have it damaged.
 
     A replica that came back during this lookup has not yet reported whom it blames.
     """
-    for holder in [holder for holder in holders if holder in parent.copies][:1]:
-        pending = parent.copies[holder].record.pending
-        if not parent.changing and any(
-            outcome.errno in LACKING and not pending[child][Kind.ENTRY] for child, outcome in outcomes.items()
-        ):
-            afr.tasks.start(blame_missing_entries(afr, loc.parent, {holder: loc.name}))
+    holder = next((holder for holder in holders if holder in parent.copies), None)
+    if holder is None or parent.changing:
+        return
+    pending = parent.copies[holder].record.pending
+    if any(outcome.errno in LACKING and not pending[child][Kind.ENTRY] for child, outcome in outcomes.items()):
+        afr.tasks.start(blame_missing_entries(afr, loc.parent, {holder: loc.name}))
 
 
 async def _has_other_name(afr: ReplicaSet, gfid: Gfid, children: Collection[int]) -> bool:
@@ -387,32 +437,22 @@ async def lookup(
     `way` is the ancestor chain of the object. ESTALE is raised unless it leads there on every replica.
     """
     settled = settled or call.internal
-    if loc.name.startswith(GLUSTERFS_OWN) and not call.internal:
-        raise fail(errno.EPERM, f"{afr.name}: the name is reserved for GlusterFS's healer")
-    voters = await good_copies(afr, call, loc.parent) if loc.name else frozenset(afr.replicas.up)
-    if not afr.replicas.quorum.met(afr.replicas.up):
-        raise fail(errno.ENOTCONN, f"{afr.name}: quorum is not met")
+    voters = await _voters(afr, call, loc)
     if not settled and may_differ_on_absent_server(afr, loc.parent) and await is_abandoned(afr, loc.parent):
         await afr.repairs.settle_in_doubt((loc.parent,), waits=False)
     epoch, moment = afr.replicas.epoch, afr.replicas.moment
-    asked = call.xdata
-    if asked and "gfid-req" in asked:
-        asked = {key: value for key, value in asked.items() if key != "gfid-req"}
-    if call.internal and loc.gfid == ROOT_GFID:
-        asked = {**(asked or {}), afr.replicas.keys.suspect: 1}
+    asked = _xdata_for_replicas(afr, call, loc)
     outcomes = await look(afr, call, loc, asked, way)
     answer = fast_lookup(afr, loc, epoch, moment, outcomes, voters)
     if answer is not None:
         return _merged(afr, answer, outcomes, voters) if asked else answer
     if (absence := fast_enoent(outcomes, voters)) is not None:
         raise absence
-    if loc.named and not settled and not way and await _was_moved_out_with_parent(afr, call, loc, outcomes):
-        await afr.repairs.settle_ancestors(loc.parent)
-        epoch, moment = afr.replicas.epoch, afr.replicas.moment
-        outcomes = await look(afr, call, loc, asked)
-    replies = await _ask_again(afr, call, loc, asked, Replies(epoch, moment, outcomes), voters, bool(way))
-    if replies.differ_under_lock and not settled and (await inspect(afr, call, loc.parent)).may_change:
-        await afr.repairs.settle_in_doubt((loc.parent,))
+    replies = Replies(epoch, moment, outcomes)
+    if not settled and not way:
+        replies = await _restore_moved_parent(afr, call, loc, asked, replies)
+    replies = await _ask_again(afr, call, loc, asked, replies, voters, bool(way))
+    if not settled and await _settle_interrupted(afr, call, loc, replies):
         return await lookup(afr, call, loc, settled=True, way=way)
     try:
         holders = await _holders(afr, call, loc, replies.outcomes, voters, settled)
@@ -423,6 +463,45 @@ async def lookup(
     if holders is None:
         return await lookup(afr, call, loc, settled=True)
     return await _reply(afr, call, loc, asked, replies, holders, settled)
+
+
+async def _voters(afr: ReplicaSet, call: Call, loc: Loc) -> frozenset[int]:
+    """Return the replicas that decide what is at `loc`. Raise EPERM for a reserved name, ENOTCONN without quorum."""
+    if loc.name.startswith(GLUSTERFS_OWN) and not call.internal:
+        raise fail(errno.EPERM, f"{afr.name}: the name is reserved for GlusterFS's healer")
+    voters = await good_copies(afr, call, loc.parent) if loc.name else frozenset(afr.replicas.up)
+    if not afr.replicas.quorum.met(afr.replicas.up):
+        raise fail(errno.ENOTCONN, f"{afr.name}: quorum is not met")
+    return voters
+
+
+def _xdata_for_replicas(afr: ReplicaSet, call: Call, loc: Loc) -> Xdata | None:
+    """Return the requests to pass on. A gfid is offered only by `assign_gfid`, under the entry lock."""
+    asked = call.xdata
+    if asked and "gfid-req" in asked:
+        asked = {key: value for key, value in asked.items() if key != "gfid-req"}
+    if call.internal and loc.gfid == ROOT_GFID:
+        asked = {**(asked or {}), afr.replicas.keys.suspect: 1}
+    return asked
+
+
+async def _restore_moved_parent(
+    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None, replies: Replies
+) -> Replies:
+    """Recreate the parent on a brick that it was moved out of, and return new replies if that was necessary."""
+    if not loc.named or not await _was_moved_out_with_parent(afr, call, loc, replies.outcomes):
+        return replies
+    await afr.repairs.settle_ancestors(loc.parent)
+    epoch, moment = afr.replicas.epoch, afr.replicas.moment
+    return Replies(epoch, moment, await look(afr, call, loc, asked))
+
+
+async def _settle_interrupted(afr: ReplicaSet, call: Call, loc: Loc, replies: Replies) -> bool:
+    """Heal the parent if a client died while changing this name. Return whether that was so."""
+    if not replies.differ_under_lock or not (await inspect(afr, call, loc.parent)).may_change:
+        return False
+    await afr.repairs.settle_in_doubt((loc.parent,))
+    return True
 
 
 async def lookup_settled(afr: ReplicaSet, call: Call, loc: Loc) -> LookedUp:
@@ -464,7 +543,7 @@ async def _holders(
     afr: ReplicaSet,
     call: Call,
     loc: Loc,
-    outcomes: dict[int, Outcome[LookedUp]],
+    outcomes: Lookups,
     voters: Collection[int],
     settled: bool,
 ) -> frozenset[int] | None:
@@ -472,47 +551,78 @@ async def _holders(
 
     Raises ENOENT if the name does not exist, and EIO if only a heal or the operator can decide.
     """
-    objects = {child: outcome.value.iatt for child, outcome in outcomes.items() if outcome.value is not None}
-    versions: Mapping[int, Iatt] = {child: iatt for child, iatt in objects.items() if child in voters}
-    lacks_parent = any(outcome.errno == errno.ESTALE for outcome in outcomes.values())
-    moved = None
-    if loc.named and objects and (lacks_parent or disagree(outcomes)):
-        parent = await inspect(afr, call, loc.parent)
-        if not parent.readable:
-            raise_no_good_copy(afr, loc.parent)
-        members = [child for child, outcome in outcomes.items() if outcome.ok or outcome.errno in ABSENT]
-        directory = reader_view(afr, loc.parent, parent, members)
-        if not directory.sources:
-            raise _absent(afr, outcomes, voters)
-        selection = await _select(afr, call, directory, loc.name, objects)
-        if selection is None:
-            if settled:
-                raise ReplicasDiffer(f"{afr.name}: {loc.name!r} must be healed first")
-            if lacks_parent:
-                await afr.repairs.settle_ancestors(loc.parent)
-            await afr.repairs.settle(loc.parent, loc.name)
-            return None
-        versions = selection.versions
-        if versions and not directory.sources <= versions.keys():
-            await _confirm(afr, call, loc, versions)
-        settled = settled or parent.may_change  # the change is in progress, or its dirty flag brings the healer
-        if not call.internal:
-            _record_lacking(afr, parent, loc, outcomes, list(versions))
+    objects = _objects(outcomes)
+    is_disputed = loc.named and objects and (_failed_with(outcomes, errno.ESTALE) or disagree(outcomes))
+    if is_disputed:
+        return await _holders_of_disputed(afr, call, loc, outcomes, voters, settled)
+    versions = {child: iatt for child, iatt in objects.items() if child in voters}
+    is_damaged = any(each.errno in DAMAGED for each in outcomes.values())
+    if loc.named and versions and is_damaged and not call.internal:
+        _record_lacking(afr, await inspect(afr, call, loc.parent), loc, outcomes, list(versions))
+    if loc.named and not settled and await _settle_versions(afr, loc, versions):
+        return None
+    return _agreed_holders(afr, versions, outcomes, voters)
+
+
+async def _holders_of_disputed(
+    afr: ReplicaSet, call: Call, loc: Loc, outcomes: Lookups, voters: Collection[int], settled: bool
+) -> frozenset[int] | None:
+    """Like `_holders`, if the replicas disagree about the name or one lacks the parent."""
+    objects, parent = _objects(outcomes), await inspect(afr, call, loc.parent)
+    directory = _parent_view(afr, loc, parent, outcomes)
+    if not directory.sources:
+        raise _absent(afr, outcomes, voters)
+    selection = await _select(afr, call, directory, loc.name, objects)
+    if selection is None:
+        if settled:
+            raise ReplicasDiffer(f"{afr.name}: {loc.name!r} must be healed first")
+        if _failed_with(outcomes, errno.ESTALE):
+            await afr.repairs.settle_ancestors(loc.parent)
+        await afr.repairs.settle(loc.parent, loc.name)
+        return None
+    versions = selection.versions
+    if versions and not directory.sources <= versions.keys():
+        await _confirm(afr, call, loc, versions)
+    if not call.internal:
+        _record_lacking(afr, parent, loc, outcomes, list(versions))
+    if not settled and not parent.may_change:  # else the change is in progress, or its dirty flag brings the healer
         moved = next((objects[child] for child, rule in selection.stale.items() if rule is Rule.MISPLACED), None)
-        if versions and not (settled or moved or conflict(versions.values())):
+        if versions and not moved and not conflict(versions.values()):
             iatt = versions[min(versions)]
             moved = iatt if await _was_moved_out_of_band(afr, parent, directory, loc, outcomes, iatt) else None
-    elif loc.named and not call.internal and versions and any(each.errno in DAMAGED for each in outcomes.values()):
-        _record_lacking(afr, await inspect(afr, call, loc.parent), loc, outcomes, list(versions))
+        if await _settle_versions(afr, loc, versions, moved):
+            return None
+    return _agreed_holders(afr, versions, outcomes, voters)
 
-    difference = conflict(versions.values())
-    if loc.named and not settled and (moved or difference or (versions and not afr.replicas.quorum.met(versions))):
-        if moved and moved.is_dir:
-            await afr.repairs.settle_location(loc.parent, moved.gfid)
-            return None
-        if await afr.repairs.settle(loc.parent, loc.name) or moved or difference:  # another heal may have been first
-            return None
-    if difference:
+
+def _parent_view(afr: ReplicaSet, loc: Loc, parent: Inspection, outcomes: Lookups) -> Directory:
+    """Return the state of the parent on the replicas that gave a definite reply about the name."""
+    if not parent.readable:
+        raise_no_good_copy(afr, loc.parent)
+    members = [child for child, outcome in outcomes.items() if outcome.ok or outcome.errno in ABSENT]
+    return reader_view(afr, loc.parent, parent, members)
+
+
+async def _settle_versions(afr: ReplicaSet, loc: Loc, versions: Mapping[int, Iatt], moved: Iatt | None = None) -> bool:
+    """Heal a name if its object was `moved`, or its versions conflict or lack a quorum.
+
+    Return whether the lookup must be repeated.
+    """
+    if moved and moved.is_dir:
+        await afr.repairs.settle_location(loc.parent, moved.gfid)
+        return True
+    if moved or conflict(versions.values()):
+        await afr.repairs.settle(loc.parent, loc.name)
+        return True  # even if nothing was healed: another heal may have been first
+    lacks_quorum = bool(versions) and not afr.replicas.quorum.met(versions)
+    return lacks_quorum and await afr.repairs.settle(loc.parent, loc.name)
+
+
+def _agreed_holders(
+    afr: ReplicaSet, versions: Mapping[int, Iatt], outcomes: Lookups, voters: Collection[int]
+) -> frozenset[int]:
+    """Return the replicas in `versions`. Raise unless they have exactly one object."""
+    if difference := conflict(versions.values()):
         raise ReplicasDiffer(f"{afr.name}: {difference}")
     if not versions:
         raise _absent(afr, outcomes, voters)
@@ -587,7 +697,7 @@ def _may_be_edited(afr: ReplicaSet, gfid: Gfid, inspection: Inspection) -> bool:
 
 async def _at_other_names(
     afr: ReplicaSet, call: Call, gfid: Gfid, asked: Xdata | None, lacking: Collection[int]
-) -> dict[int, Outcome[LookedUp]]:
+) -> Lookups:
     """Return the replies of the `lacking` children that have the object under another name.
 
     A child that missed its rename may be the only one with its last write, and with the blame for that write.
@@ -602,7 +712,7 @@ class Replies:
 
     epoch: int
     moment: int
-    outcomes: dict[int, Outcome[LookedUp]]
+    outcomes: Lookups
     differ_under_lock: bool = False
     """True if good replicas disagreed about the name even under the entry lock."""
 
@@ -618,9 +728,9 @@ async def _ask_again(
 ) -> Replies:
     """Repeat the lookup after assigning a gfid to an object without one, and if the `voters` disagree."""
     epoch, moment, outcomes = replies.epoch, replies.moment, replies.outcomes
-    if has_path_hint and any(outcome.errno == errno.ESTALE for outcome in outcomes.values()):
+    if has_path_hint and _failed_with(outcomes, errno.ESTALE):
         raise fail(errno.ESTALE, loc.name)
-    without_gfid = {child for child, outcome in outcomes.items() if outcome.errno == errno.ENODATA}
+    without_gfid = set(_failed_with(outcomes, errno.ENODATA))
     if without_gfid and afr.suspects.children:  # the healer needs the missing gfid to spot out-of-band files there
         without_gfid -= afr.suspects.silent((await inspect(afr, call, loc.parent)).copies)
     if without_gfid:
@@ -629,16 +739,16 @@ async def _ask_again(
         epoch, moment = afr.replicas.epoch, afr.replicas.moment
         outcomes = await look(afr, call, loc, asked)
     differ = False
-    if loc.named and disagree({child: outcomes[child] for child in voters if child in outcomes}):
+    if loc.named and disagree(_votes(outcomes, voters)):
         epoch, moment = afr.replicas.epoch, afr.replicas.moment
         outcomes, locked = await _locked_lookup(afr, call, loc, asked, voters)
-        differ = locked and disagree({child: outcomes[child] for child in voters if child in outcomes})
+        differ = locked and disagree(_votes(outcomes, voters))
     require_quorum(afr, outcomes)
     return Replies(epoch, moment, outcomes, differ)
 
 
 async def _quorum_reply(
-    afr: ReplicaSet, call: Call, outcomes: dict[int, Outcome[LookedUp]], inspection: Inspection, gfid: Gfid
+    afr: ReplicaSet, call: Call, outcomes: Lookups, inspection: Inspection, gfid: Gfid
 ) -> LookedUp | None:
     """Return a reply with attributes that a quorum agrees on.
 
@@ -660,7 +770,7 @@ async def _quorum_reply(
 
 def _best_reply(
     afr: ReplicaSet,
-    outcomes: dict[int, Outcome[LookedUp]],
+    outcomes: Lookups,
     inspection: Inspection,
     found: frozenset[int],
     gfid: Gfid,
@@ -671,9 +781,8 @@ def _best_reply(
     here, and a copy that missed metadata changes does not have all of it.
     """
     if inspection.file_arbiters and not inspection.readable:
-        reject_if_data_offline(
-            afr, gfid, inspection.file_arbiters
-        )  # an empty or stale file would be taken for the right one
+        # An empty or stale file would be taken for the right one.
+        reject_if_data_offline(afr, gfid, inspection.file_arbiters)
     good = inspection.readable or readable(inspection.copies, [Kind.METADATA]) & found
     reply = _answer(afr, outcomes, good & found or good or (found - inspection.file_arbiters) or found, gfid)
     if not good:  # no copy has good metadata either, so the highest counters of any copy are the safe choice
@@ -682,9 +791,7 @@ def _best_reply(
     return _merged(afr, reply, outcomes, good)
 
 
-def _merged(
-    afr: ReplicaSet, reply: LookedUp, outcomes: Mapping[int, Outcome[LookedUp]], good: Collection[int]
-) -> LookedUp:
+def _merged(afr: ReplicaSet, reply: LookedUp, outcomes: Lookups, good: Collection[int]) -> LookedUp:
     """Complete one replica's reply with what a mirror above must know of all of them.
 
     That is the highest dirty flag of the `good` replicas (see `txn.inode_write`), and drift only if all agree on it.
@@ -697,12 +804,12 @@ def _merged(
     return reply
 
 
-def _absent(afr: ReplicaSet, outcomes: Mapping[int, Outcome[LookedUp]], voters: Collection[int]) -> OSError:
+def _absent(afr: ReplicaSet, outcomes: Lookups, voters: Collection[int]) -> OSError:
     """Return the error for a name at which no replica rightly has an object.
 
     It is ENOENT only if a quorum has replied, since an unreachable child may have the name.
     """
-    votes = {child: outcomes[child] for child in voters if child in outcomes}
+    votes = _votes(outcomes, voters)
     reached = {child for child, outcome in votes.items() if outcome.errno != errno.ENOTCONN}
     if len(reached) < len(votes) and not afr.replicas.quorum.met(reached):
         return fail(errno.ENOTCONN, f"{afr.name}: too few replicas reply")
@@ -711,7 +818,7 @@ def _absent(afr: ReplicaSet, outcomes: Mapping[int, Outcome[LookedUp]], voters: 
     return combined_error(list(votes.values()))
 
 
-def _answer(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]], good: Collection[int], gfid: Gfid) -> LookedUp:
+def _answer(afr: ReplicaSet, outcomes: Lookups, good: Collection[int], gfid: Gfid) -> LookedUp:
     """Return the read replica's reply, without this afr's own keys."""
     reply = outcomes[afr.read_child(good, gfid)].reply
     xdata = afr.suspects.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata

@@ -24,7 +24,6 @@ from volgraph.graph import (
     Entry,
     Fd,
     Gfid,
-    Iatt,
     Loc,
     LookedUp,
     Outcome,
@@ -279,7 +278,7 @@ class JoinedListing:
                 if name not in self._seen and not name.startswith(HIDDEN):
                     found.setdefault(name, (child, entry))
         existing = await self._not_removed(call, gfid, found) if found else {}
-        differ |= {found[name][0]: name for name in existing}
+        differ |= {child: name for name, (child, _) in found.items() if name in existing}
         if differ:
             afr.tasks.start(blame_missing_entries(afr, gfid, differ))
         return [(name, existing[name].kind) for name in sorted(existing)]
@@ -340,38 +339,48 @@ async def compare_listed(
         return
     epoch, moment, up = replicas.epoch, replicas.moment, frozenset(replicas.up)
     others = [replicas.children[child] for child in sorted(up - {first})]
-    by_name = {entry.name: entry for entry in entries}
     found: dict[Gfid, dict[int, Copy]] = {gfid: {} for gfid in unknown.values()}
 
-    def learn(child: int, entry: Entry, iatt: Iatt) -> None:
-        gfid = unknown.get(entry.name)
-        if gfid is not None and iatt.gfid == gfid:
+    def learn(child: int, entry: Entry) -> None:
+        gfid, iatt = unknown.get(entry.name), entry.iatt
+        if gfid is not None and iatt is not None and iatt.gfid == gfid:
             found[gfid][child] = Copy(iatt, Changelog.read(replicas.keys, entry.xdata))
 
     for outcome in await afr.fencing.gather(wind(others, Translator.readdirp, call, fd, size, offset), up):
         if outcome.value is None:
             continue
+        child = replicas.index[outcome.child]
         if outcome.value.end and not offset:
-            listing.store_listing(replicas.index[outcome.child], outcome.value.entries)
-        listed = {(other.name, other.gfid) for other in outcome.value.entries}
-        unlisted = [each for each in entries if (each.name, each.gfid) not in listed and each.iatt is not None]
-        await _doubt_moved(afr, outcome.child, fd.gfid, unlisted)
-        for other in outcome.value.entries:
-            entry = by_name.get(other.name)
-            if entry is not None and entry.iatt is not None and other.iatt is not None:
-                child = replicas.index[outcome.child]
-                if alike(entry.iatt, other.iatt):
-                    learn(child, other, other.iatt)
-                elif child in replicas.known_readable(entry.iatt.gfid):
-                    entry.iatt = None
+            listing.store_listing(child, outcome.value.entries)
+        for entry in await _compare_page(afr, fd.gfid, entries, child, outcome.value.entries):
+            learn(child, entry)
     for entry in entries:
-        if entry.iatt is not None:
-            learn(first, entry, entry.iatt)
+        learn(first, entry)
     for gfid, listed_by in found.items():
         if listed_by.keys() == up:
             inspection = inspection_of(afr, gfid, epoch, moment, listed_by)
             if inspection.readable == up:
                 replicas.inodes[gfid].learn(inspection)
+
+
+async def _compare_page(
+    afr: ReplicaSet, parent: Gfid, entries: Sequence[Entry], child: int, other_page: Sequence[Entry]
+) -> list[Entry]:
+    """Return the matching entries of another child's page. The `entries` that it contradicts lose their attributes."""
+    listed = {(other.name, other.gfid) for other in other_page}
+    unlisted = [each for each in entries if (each.name, each.gfid) not in listed and each.iatt is not None]
+    await _doubt_moved(afr, afr.children[child], parent, unlisted)
+    by_name = {entry.name: entry for entry in entries}
+    matching = []
+    for other in other_page:
+        entry = by_name.get(other.name)
+        if entry is None or entry.iatt is None or other.iatt is None:
+            continue
+        if alike(entry.iatt, other.iatt):
+            matching.append(other)
+        elif child in afr.replicas.known_readable(entry.iatt.gfid):
+            entry.iatt = None
+    return matching
 
 
 async def _doubt_moved(afr: ReplicaSet, child: Translator, parent: Gfid, entries: Sequence[Entry]) -> None:

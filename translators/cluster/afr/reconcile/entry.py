@@ -475,7 +475,13 @@ def why_stale(entry: DirEntry, child: int) -> Judging[Rule | None]:
 
     if pre_image is None:
         return (yield from _why_stale_unjournaled(entry, child))
-    pre_image = yield from _best_pre_image(entry, child, pre_image)
+    return (yield from _why_stale_journaled(entry, child, pre_image))
+
+
+def _why_stale_journaled(entry: DirEntry, child: int, journaled: PreImage) -> Judging[Rule | None]:
+    """Like `why_stale`, for a replica that has a pre-image in the journal."""
+    directory, iatt = entry.directory, entry.objects[child]
+    pre_image = yield from _best_pre_image(entry, child, journaled)
 
     # The journal may describe a resyncing replica as it was before its disk was restored.
     if pre_image.gfid != iatt.gfid and child in directory.resyncing:
@@ -607,9 +613,7 @@ def _has_better_location(entry: DirEntry, other: int, child: int) -> Judging[boo
         return False
 
     missed_move_here = entry.has_missed(other)
-    missed_move_there = (yield from _pre_image_by_gfid(directory, child, gfid)) is not None
-    if not missed_move_there and (place := (yield from Locate(other, gfid))):
-        missed_move_there = (yield from JournalAt(place.parent, place.name)).get(child, LACKED) != LACKED
+    missed_move_there = yield from _missed_move_to(directory, child, other, gfid)
     if missed_move_here and not missed_move_there:
         return False
     journal = yield from ReadJournal(directory.gfid)
@@ -624,6 +628,15 @@ def _has_better_location(entry: DirEntry, other: int, child: int) -> Judging[boo
     if not (missed_move_here or moved_there or moved_here == MOVED_BY_FSCK or is_current):
         return False  # it may have missed a move by a GlusterFS client, which journals none
     return (moved_there, there.ctime_ns, -other) > (moved_here, here.ctime_ns, -child)
+
+
+def _missed_move_to(directory: Directory, child: int, other: int, gfid: Gfid) -> Judging[bool]:
+    """Return whether `child` missed a change of the object's name here, or of the name that it has on `other`."""
+    if (yield from _pre_image_by_gfid(directory, child, gfid)) is not None:
+        return True
+    if place := (yield from Locate(other, gfid)):
+        return (yield from JournalAt(place.parent, place.name)).get(child, LACKED) != LACKED
+    return False
 
 
 # --- step 2: the versions that have a claim to the name ---------------------------------------------------------------
@@ -667,20 +680,30 @@ def select_versions(entry: DirEntry) -> Judging[Selection]:
 
     if rest and (yield from _are_presumed_removed(entry, rest)):
         return Selection({}, stale, Rule.PRESUMED_REMOVED)
+    return (yield from _select_among_survivors(entry, stale, competitors, superseded))
 
-    # The replicas that have missed no change of this name decide.
+
+def _select_among_survivors(
+    entry: DirEntry, stale: Mapping[int, Rule], competitors: frozenset[int], superseded: frozenset[int]
+) -> Judging[Selection]:
+    """Let the replicas that have missed no change of this name decide between the objects that are not stale."""
+    directory = entry.directory
     live = {child: iatt for child, iatt in _survivors(entry, stale).items() if child not in superseded}
-    good = {
+    good: Objects = {
         child: iatt for child, iatt in live.items() if child in directory.sources or not entry.may_be_outdated(child)
     }
     differ = bool(conflict(good.values()))
     if directory.in_doubt and good and (differ or len(good) < len(directory.sources)):
         return Selection((yield from _vote(entry, good)), stale, Rule.IN_DOUBT, superseded=superseded)
     if not good or differ or superseded:
-        good = good or live
-        good = {child: iatt for child, iatt in good.items() if not entry.is_outdated(child)} or good
+        good = _prefer_current(entry, good or live)
     versions = {child: iatt for child, iatt in live.items() if child in good or child in competitors}
     return Selection(versions, stale, None, frozenset(good), competitors, superseded)
+
+
+def _prefer_current(entry: DirEntry, objects: Objects) -> Objects:
+    """Return the objects that are not outdated, or all if each is."""
+    return {child: iatt for child, iatt in objects.items() if not entry.is_outdated(child)} or objects
 
 
 def _outdated_objects(entry: DirEntry, competitors: frozenset[int]) -> frozenset[int]:
@@ -874,9 +897,13 @@ def _is_archived(directory: Directory, child: int) -> Judging[bool]:
 
     What the others have removed here was meant for that name, and stays (see `protect_if_archived`).
     """
-    for other in sorted(directory.members - directory.lacking - {child}) if directory.gfid != ROOT_GFID else ():
+    if directory.gfid == ROOT_GFID:
+        return False
+    for other in sorted(directory.members - directory.lacking - {child}):
         path, parent = (yield from PathOf(other, directory.gfid)), ROOT_GFID
-        for name in path.split(b"/")[1:] if path != (yield from PathOf(child, directory.gfid)) else ():
+        if path == (yield from PathOf(child, directory.gfid)):
+            continue
+        for name in path.split(b"/")[1:]:
             theirs, own = (yield from FindAt(other, parent, name)), (yield from FindAt(child, parent, name))
             if theirs is None or own is None:
                 break
@@ -913,32 +940,49 @@ def plan_entry(entry: DirEntry) -> Judging[EntryPlan]:
             lose(child, Action.REMOVE, Rule.IN_DOUBT)
         return Absent(losers)
 
-    by_policy = False
+    plan: Keep | Split
     if selection.rule is Rule.IN_DOUBT:
-        winner, holders = versions[min(versions)], frozenset(versions)
-        for child, iatt in live.items():
-            saved = iatt.gfid != winner.gfid and (yield from _must_be_saved(entry, live, child, winner))
-            lose(child, Action.SAVE if saved else Action.REMOVE, Rule.IN_DOUBT)
+        plan = yield from _plan_by_vote(entry, live, versions)
     else:
-        heal = entry.directory.heal
-        model = yield from _original(entry, sorted(selection.good))
-        others = yield from _compare(entry, live, model, selection)
-        if rivals := [child for child in versions if child in others and others[child].rule in _CONFLICTS]:
-            try:
-                chosen = heal.choose(entry.name, versions)
-            except Undecided as undecided:
-                return Split(versions, others[rivals[0]].rule, str(undecided))
-            model = next(child for child, iatt in versions.items() if iatt is chosen)
-            others, by_policy = (yield from _compare(entry, live, model, selection)), True
-        for child, loser in others.items():
-            is_discarded = by_policy and heal.discard and loser.rule in (*_CONFLICTS, Rule.CHANGED_SINCE)
-            lose(child, Action.REMOVE if is_discarded else loser.action, loser.rule)
-        winner, holders = live[model], holders_of(live[model], live)
-        # The policy may also have won by sending the other directory back to where it was moved from.
-        by_policy = by_policy or heal.preferred in holders & selection.competitors
+        plan = yield from _plan_by_comparison(entry, live, selection)
+    if isinstance(plan, Split):
+        return plan
+    for child, loser in plan.losers.items():
+        lose(child, loser.action, loser.rule)
+    losers = {child: loser for child, loser in losers.items() if not is_same_object(entry.objects[child], plan.iatt)}
+    return Keep(plan.iatt, plan.holders, losers, plan.by_policy)
 
-    losers = {child: loser for child, loser in losers.items() if not is_same_object(entry.objects[child], winner)}
-    return Keep(winner, holders, losers, by_policy)
+
+def _plan_by_vote(entry: DirEntry, live: Objects, elected: Objects) -> Judging[Keep]:
+    """Keep the object that won the vote after an interrupted operation. The losers still include its holders."""
+    winner, losers = elected[min(elected)], {}
+    for child, iatt in live.items():
+        saved = iatt.gfid != winner.gfid and (yield from _must_be_saved(entry, live, child, winner))
+        losers[child] = Loser(Action.SAVE if saved else Action.REMOVE, Rule.IN_DOUBT)
+    return Keep(winner, frozenset(elected), losers)
+
+
+def _plan_by_comparison(entry: DirEntry, live: Objects, selection: Selection) -> Judging[Keep | Split]:
+    """Keep the object of a good replica, or let the policy choose if another version conflicts with it."""
+    heal, versions = entry.directory.heal, selection.versions
+    model = yield from _original(entry, sorted(selection.good))
+    others = yield from _compare(entry, live, model, selection)
+    rivals = [child for child in versions if child in others and others[child].rule in _CONFLICTS]
+    if rivals:
+        try:
+            chosen = heal.choose(entry.name, versions)
+        except Undecided as undecided:
+            return Split(versions, others[rivals[0]].rule, str(undecided))
+        model = next(child for child, iatt in versions.items() if iatt is chosen)
+        others = yield from _compare(entry, live, model, selection)
+    losers = {}
+    for child, loser in others.items():
+        is_discarded = rivals and heal.discard and loser.rule in (*_CONFLICTS, Rule.CHANGED_SINCE)
+        losers[child] = Loser(Action.REMOVE, loser.rule) if is_discarded else loser
+    holders = holders_of(live[model], live)
+    # The policy may also have won by sending the other directory back to where it was moved from.
+    by_policy = bool(rivals) or heal.preferred in holders & selection.competitors
+    return Keep(live[model], holders, losers, by_policy)
 
 
 _CONFLICTS = (Rule.COMPETING, Rule.DIFFERENT_OBJECTS)
@@ -973,7 +1017,9 @@ def _original(entry: DirEntry, good: Sequence[int]) -> Judging[int]:
     """
     first, *others = good
     duplicate = entry.objects[first]
-    for child in others if duplicate.is_file else ():
+    if not duplicate.is_file:
+        return first
+    for child in others:
         iatt = entry.objects[child]
         if not iatt.is_file or iatt.nlink > 1 or iatt.gfid == duplicate.gfid:
             continue

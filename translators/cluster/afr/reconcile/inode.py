@@ -288,30 +288,50 @@ async def examine_contents(healing: HealContext, quick: bool = False) -> None:
     shorter = {child for child, iatt in iatts.items() if iatt.size < iatts[longest].size}
     is_large = min(iatt.size for iatt in iatts.values()) > QUICK_BYTES_MAX
     if quick and shorter and is_large and ENCODED_KEY not in healing.xattrs[longest]:
-        right = await sources_by_baseline(healing, [frozenset((child,)) for child in iatts], reads=False)
-        if right is None and _may_extend(healing, iatts, iatts.keys() - shorter):
-            # The file has probably grown. If not, the heal will notice and keep both versions.
-            await _blame(healing, iatts.keys() - shorter, shorter, NOTHING)
-            return
+        await _examine_by_size(healing, iatts, shorter)
     else:
-        try:
-            compared = await compare_bytes(healing.afr, healing.call, iatts)
-            if not compared.alike and any([await is_torn(healing, child) for child in iatts]):
-                raise fail(errno.EBADMSG, healing.gfid)  # beyond the part that was compared
-        except OSError as error:
-            unreadable = await unreadable_copies(healing, error)
-            good = min(iatts.keys() - unreadable)
-            if not _seem_alike(iatts) and not all([await has_only_damage(healing, each, good) for each in unreadable]):
-                # It may be a newer version that is still partly readable.
-                raise fail(error.errno or errno.EIO, f"cannot read the file on {healing.names(unreadable)}") from error
-            await _blame(healing, iatts.keys() - unreadable, unreadable, ours(healing.gfid))
-            healing.because = f"unreadable on {healing.names(unreadable)}; check that disk"
-            return
-        if compared.alike:
-            return
-        right = await sources_by_baseline(healing, compared.groups)
-        if right is None and _may_extend(healing, iatts, compared.whole):
-            right = compared.whole
+        await _examine_by_reading(healing, iatts)
+
+
+async def _examine_by_size(healing: HealContext, iatts: Mapping[int, Iatt], shorter: Collection[int]) -> None:
+    """Decide between copies of different sizes without reading them."""
+    right = await sources_by_baseline(healing, [frozenset((child,)) for child in iatts], reads=False)
+    if right is None and _may_extend(healing, iatts, iatts.keys() - shorter):
+        # The file has probably grown. If not, the heal will notice and keep both versions.
+        await _blame(healing, iatts.keys() - shorter, shorter, NOTHING)
+        return
+    await _record_verdict(healing, iatts, right)
+
+
+async def _examine_by_reading(healing: HealContext, iatts: Mapping[int, Iatt]) -> None:
+    try:
+        compared = await compare_bytes(healing.afr, healing.call, iatts)
+        if not compared.alike and any([await is_torn(healing, child) for child in iatts]):
+            raise fail(errno.EBADMSG, healing.gfid)  # beyond the part that was compared
+    except OSError as error:
+        await _blame_unreadable(healing, iatts, error)
+        return
+    if compared.alike:
+        return
+    right = await sources_by_baseline(healing, compared.groups)
+    if right is None and _may_extend(healing, iatts, compared.whole):
+        right = compared.whole
+    await _record_verdict(healing, iatts, right)
+
+
+async def _blame_unreadable(healing: HealContext, iatts: Mapping[int, Iatt], error: OSError) -> None:
+    """Blame the copies that made a comparison fail with `error`. Raise if one may hold data that the others lack."""
+    unreadable = await unreadable_copies(healing, error)
+    good = min(iatts.keys() - unreadable)
+    if not _seem_alike(iatts) and not all([await has_only_damage(healing, each, good) for each in unreadable]):
+        # It may be a newer version that is still partly readable.
+        raise fail(error.errno or errno.EIO, f"cannot read the file on {healing.names(unreadable)}") from error
+    await _blame(healing, iatts.keys() - unreadable, unreadable, ours(healing.gfid))
+    healing.because = f"unreadable on {healing.names(unreadable)}; check that disk"
+
+
+async def _record_verdict(healing: HealContext, iatts: Mapping[int, Iatt], right: Collection[int] | None) -> None:
+    """Make the `right` copies blame the others, or record a conflict if there are none."""
     if right:
         await _blame(healing, right, iatts.keys() - right, ours(healing.gfid))
     else:
@@ -329,7 +349,9 @@ def _may_extend(healing: HealContext, iatts: Mapping[int, Iatt], longest: Collec
 
 async def mark_verified(healing: HealContext) -> None:
     """Clear the `unverified` flag of a file whose replicas have all been compared, or are blamed where they differ."""
-    for child, copy in sorted(healing.found.items()) if not healing.away else ():
+    if healing.away:
+        return
+    for child, copy in sorted(healing.found.items()):
         if any(copy.record.unverified):
             await healing.store(clear({healing.keys.unverified: copy.record.unverified}), [child])
             healing.afr.replicas.unverified.pop(healing.gfid, None)
@@ -434,7 +456,9 @@ async def _seem_copied(healing: HealContext, iatts: Mapping[int, Iatt]) -> bool:
     if not all(_is_same_timestamp(first.mtime_ns, iatt.mtime_ns) for iatt in iatts.values()):
         return False
     length = min(first.size, END_BYTES)
-    for offset in sorted({0, first.size - length}) if length else ():
+    if not length:
+        return True
+    for offset in sorted({0, first.size - length}):
         sums = await sums_of_piece(healing.afr, healing.call, iatts, iatts, offset, length)
         if len(set(sums.values())) > 1:
             return False
