@@ -1,5 +1,7 @@
-"""Run `volgraph` commands. Run them in the test's own process, unless the process is the subject: a start costs more
-than most commands."""
+"""Run `volgraph` commands.
+
+Prefer the test's own process unless the process is the subject, because starting one costs more than most commands.
+"""
 
 import io
 import os
@@ -26,12 +28,12 @@ VOLGRAPH = [sys.executable, "-m", "volgraph"]
 def run(capsys: pytest.CaptureFixture[str]) -> Run:
     """A function that runs a command, and returns its exit status and its stdout followed by its stderr."""
 
-    def status_and_words(*words: str) -> tuple[int, str]:
+    def status_and_output(*words: str) -> tuple[int, str]:
         capsys.readouterr()
         status = main(list(words))
         return status, "".join(capsys.readouterr())
 
-    return status_and_words
+    return status_and_output
 
 
 def runner(capture: pytest.CaptureFixture[str], *options: str) -> Runner:

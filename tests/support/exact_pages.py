@@ -1,13 +1,13 @@
-"""A brick that keeps to the size of a listing, as those of GlusterFS do."""
+"""A translator that enforces the size limit of readdir, as GlusterFS bricks do."""
 
 from volgraph.graph import Call, Entries, Entry, Fd, Translator
 
 ENTRY_BYTES = 208
-"""What an entry takes there, besides its name."""
+"""The size of an entry in GlusterFS, without its name."""
 
 
 class ExactPages(Translator):
-    """If not even the next name fits, the answer has none, though more are to come."""
+    """Returns an empty page, without the end flag, if the next entry does not fit."""
 
     async def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Entries:
         return cut(await self.child.readdir(call, fd, size, offset), size)

@@ -1,4 +1,4 @@
-"""The smallest leaf: up at once, one fop that is ready, one that takes its time."""
+"""A minimal leaf translator, with one synchronous and one asynchronous fop."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from volgraph.graph import (
 
 @attrs.define(eq=False)
 class Leaf(Translator):
-    """Answers stat at once with its own size, and fstat when `later` is settled."""
+    """Replies to stat immediately with `size`, and to fstat when `later` is settled."""
 
     size: int = 0
     says: str = "up"
@@ -63,7 +63,7 @@ def attributes(size: int) -> Attributes:
 
 @attrs.define(eq=False)
 class Both(Translator):
-    """Two children, nothing of its own."""
+    """A node with two children that only forwards events."""
 
     children_allowed = (2, 2)
 

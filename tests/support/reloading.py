@@ -76,14 +76,14 @@ class Writer:
 
 
 @contextmanager
-def service(*words, cwd, before=(), **how):
+def service(*words, cwd, before=(), **options):
     """Run a command without a terminal until the block ends. `process.line` is its first line of output."""
     log = Path(cwd) / f"{words[0]}.log"
     command = [*before, sys.executable, "-m", "volgraph", *map(str, words)]
-    how = {"stdin": subprocess.DEVNULL, "start_new_session": True, **how}
+    options = {"stdin": subprocess.DEVNULL, "start_new_session": True, **options}
     with (
         log.open("ab") as errors,
-        subprocess.Popen(command, cwd=cwd, stdout=subprocess.PIPE, stderr=errors, **how) as process,
+        subprocess.Popen(command, cwd=cwd, stdout=subprocess.PIPE, stderr=errors, **options) as process,
     ):
         try:
             process.log, process.line = log, process.stdout.readline().decode()

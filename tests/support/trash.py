@@ -1,4 +1,4 @@
-"""The ways to lose a file, and a look into the trash."""
+"""Operations that destroy a file's contents, and helpers to inspect the trash."""
 
 import stat
 import struct

@@ -72,7 +72,7 @@ end-volume
 
 @pytest.fixture
 def mirror_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The current directory, with `m.vol`, a mirror of the two directories in it: `--set dir=FOLDER`."""
+    """The current directory, with two bricks and their mirror `m.vol`, which needs `--set dir=DIRECTORY`."""
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
     (tmp_path / "m.vol").write_text(MIRROR)
@@ -82,7 +82,7 @@ def mirror_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def install(tmp_path: Path) -> Callable[[Path], Path]:
-    """Puts a package's modules, and the record of its entry points, where an installer would; gives that folder."""
+    """A function that installs a package's modules and entry points in a site directory, and returns that."""
     site = tmp_path / "site"
 
     def put(package: Path) -> Path:
@@ -92,8 +92,8 @@ def install(tmp_path: Path) -> Callable[[Path], Path]:
         record.mkdir(parents=True)
         for module in project["tool"]["setuptools"]["py-modules"]:
             shutil.copy(package / f"{module}.py", site)
-        about = f"Metadata-Version: 2.1\nName: {meta['name']}\nVersion: {meta['version']}\n"
-        (record / "METADATA").write_text(about)
+        metadata = f"Metadata-Version: 2.1\nName: {meta['name']}\nVersion: {meta['version']}\n"
+        (record / "METADATA").write_text(metadata)
         lines = [
             f"[{group}]\n" + "".join(f"{name} = {where}\n" for name, where in points.items())
             for group, points in meta["entry-points"].items()

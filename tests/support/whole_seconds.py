@@ -1,4 +1,4 @@
-"""Compares what pages show of a simulation: a change of replication may move an answer by some milliseconds."""
+"""Truncate times in a simulation's output, which a change to replication may shift by milliseconds."""
 
 import re
 

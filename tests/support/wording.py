@@ -260,7 +260,7 @@ def blank_namespace_of_a_pool(terminal):
 
 @situation
 def server_not_running(terminal):
-    with socket.socket() as unused:  # bound, so that nobody else gets the port, but not listening
+    with socket.socket() as unused:  # bound to reserve the port, but not listening
         unused.bind(("127.0.0.1", 0))
         address = "option remote-host 127.0.0.1", f"option remote-port {unused.getsockname()[1]}"
         Path("far.vol").write_text(volume("far", "protocol/client", *address, "option remote-subvolume brick"))

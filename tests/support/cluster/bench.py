@@ -1,4 +1,4 @@
-"""A mirror on a workbench: raw fops by short names, children that can be taken away and given back."""
+"""A test bench for afr: fops by path on a mirror of memory bricks, whose links can go down or delay replies."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ class Switch(Translator):
     seen: list[str] = attrs.field(factory=list, init=False)
     _callers: set[str] = attrs.field(factory=set, init=False)
     makes_whole: ClassVar[bool] = False
-    """May a `mknod` bring the contents of the file? Not over a connection to GlusterFS."""
+    """Whether `mknod` may carry the file's contents. GlusterFS bricks do not support that."""
 
     def features(self, inherited: Features) -> Features:
         return inherited.only("inline_contents") if self.makes_whole else inherited.only()
 
     def relay(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
-        name, args = fop.__name__, (self._over_this_connection(args[0]), *args[1:])
+        name, args = fop.__name__, (self._with_link_identity(args[0]), *args[1:])
         self.seen.append(name)
         if not self.on:
             raise fail(107, self.name)
@@ -69,7 +69,7 @@ class Switch(Translator):
             super().notify(event)
 
     def turn(self, on: bool) -> None:
-        """Take the child away, or give it back; the parents hear of it at once."""
+        """Bring the link up or take it down. The parents are notified immediately."""
         self.on = on
         if not on:
             for caller in sorted(self._callers):
@@ -79,7 +79,7 @@ class Switch(Translator):
     def disconnect(self, client: str) -> None:
         super().disconnect(self._caller(client))
 
-    def _over_this_connection(self, call: Call) -> Call:
+    def _with_link_identity(self, call: Call) -> Call:
         caller = self._caller(call.client)
         self._callers.add(caller)
         return attrs.evolve(call, client=caller)
@@ -89,27 +89,26 @@ class Switch(Translator):
 
 
 class Gate:
-    """Holds back the answers of one child to some fops, while what was asked of it is done at once. A sync of marks
-    alone is not held."""
+    """Holds one child's replies to the given fops, which the child still executes. Xattr barriers are not held."""
 
     def __init__(self, switch: Switch, *fops: str) -> None:
         self.closed = True
         self._waiting: list[tuple[ReplyFuture[Any], ReadyReply[Any]]] = []
 
-        def slow(fop: Any, *args: Any, **kwargs: Any) -> Any:
-            answer: Any = Switch.relay(switch, fop, *args, **kwargs)
+        def relay_and_hold(fop: Any, *args: Any, **kwargs: Any) -> Any:
+            reply: Any = Switch.relay(switch, fop, *args, **kwargs)
             if not self.closed or fop.__name__ not in fops or args[0].asked(XATTR_BARRIER_KEY):
-                return answer
-            coming: ReplyFuture[Any] = ReplyFuture()
-            self._waiting.append((coming, answer))
-            return coming
+                return reply
+            future: ReplyFuture[Any] = ReplyFuture()
+            self._waiting.append((future, reply))
+            return future
 
-        switch.relay = slow  # type: ignore[method-assign]
+        switch.relay = relay_and_hold  # type: ignore[method-assign]
 
     def let_go(self) -> None:
         waiting, self._waiting = self._waiting, []
-        for coming, answer in waiting:
-            coming.resolve(answer.value)
+        for future, reply in waiting:
+            future.resolve(reply.value)
 
     def open(self) -> None:
         self.closed = False
@@ -117,13 +116,13 @@ class Gate:
 
     @property
     def count(self) -> int:
-        """How many answers it holds."""
+        """The number of held replies."""
         return len(self._waiting)
 
     def fail(self, number: int, error: OSError) -> None:
-        """What was done is told as a failure, once the gate opens."""
-        coming, _ = self._waiting.pop(number)
-        coming.reject(error)
+        """Replace a held reply with an error, although the child has executed the fop."""
+        future, _ = self._waiting.pop(number)
+        future.reject(error)
 
     @property
     def busy(self) -> bool:
@@ -131,21 +130,21 @@ class Gate:
 
     @asynccontextmanager
     async def holding(self, fop: Callable[..., Awaitable[object]], *args: Any) -> AsyncIterator[anyio.abc.TaskGroup]:
-        """A fop under way, one of whose answers it holds back. In the end its caller, if not cancelled, gets them."""
+        """Run a fop in a task, and enter the block once one of its replies is held. Leaving waits for the task."""
         async with anyio.create_task_group() as group:
             group.start_soon(awaiting, fop, *args)
             await self.arrival()
             yield group
 
     async def arrival(self) -> None:
-        """Return once somebody waits for an answer."""
+        """Wait until a reply is held."""
         with anyio.fail_after(HANG_SECONDS):
             while not self._waiting:
                 await anyio.lowlevel.checkpoint()
 
 
 async def awaiting(fop: Callable[..., Awaitable[object]], *args: Any) -> None:
-    """A fop as a task: `group.start_soon(awaiting, bench.top.writev, ...)`."""
+    """Wrap a fop in a coroutine, for `group.start_soon(awaiting, bench.top.writev, ...)`."""
     await fop(*args)
 
 
@@ -177,7 +176,7 @@ class Bench(Paths):
 
     @contextmanager
     def without(self, child: int) -> Iterator[None]:
-        """It is away meanwhile."""
+        """Take a child offline during the block."""
         self.switches[child].turn(False)
         yield
         self.switches[child].turn(True)
@@ -188,11 +187,11 @@ class Bench(Paths):
                 switch.turn(True)
 
     def moment(self) -> list[int]:
-        """For `asked_since`."""
+        """Return the number of fops that each child has received, for `fops_since`."""
         return [len(switch.seen) for switch in self.switches]
 
     def asked_since(self, moment: list[int]) -> list[list[str]]:
-        """The fops that each child was asked for."""
+        """Return the names of the fops that each child has received since `fop_counts`."""
         return [switch.seen[start:] for switch, start in zip(self.switches, moment, strict=True)]
 
     def images_equal(self) -> bool:
@@ -200,7 +199,7 @@ class Bench(Paths):
         return all(image == first for image in others)
 
     def marks(self) -> list[dict[str, tuple[int, ...]]]:
-        """Every counter above zero, brick by brick, whatever the object."""
+        """Return the nonzero changelog counters of each brick, merged over all objects."""
         return [
             {key: value for keys in brick.marks().values() for key, value in keys.items() if any(value)}
             for brick in self.bricks
@@ -208,19 +207,19 @@ class Bench(Paths):
 
 
 QUIET: dict[str, Any] = {"self_heal_daemon": False, "eager_entry_lock": "off"}
-"""What benches have unless they ask for more: nothing happens after an answer, except to open files."""
+"""The default options of a bench. No fops follow a reply, except on open files."""
 
 
 @attrs.define(eq=False)
 class Clients(Translator):
-    """The clients of some bricks, in one graph."""
+    """A root that joins several clients of the same bricks in one graph."""
 
     children_allowed = (1, None)
 
 
 @asynccontextmanager
 async def clients(count: int = 2, copies: int = 2, **options: Any) -> AsyncIterator[list[Bench]]:
-    """Afrs of one name over the same memory bricks, as in programs of their own: each has its own switches."""
+    """Yield one bench per client. The clients share the memory bricks, and each has its own links."""
     options = QUIET | options
     bricks = [Memory(f"m{number}") for number in range(copies)]
     switches = [[Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)] for _ in range(count)]
@@ -234,7 +233,7 @@ async def clients(count: int = 2, copies: int = 2, **options: Any) -> AsyncItera
 
 @asynccontextmanager
 async def mirror(count: int = 2, off: Iterable[int] = (), **options: Any) -> AsyncIterator[Bench]:
-    """An afr over `count` memory bricks, each behind a switch."""
+    """Yield a bench with an afr over `count` memory bricks, each behind its own link."""
     options = QUIET | options
     bricks = [Memory(f"m{number}") for number in range(count)]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
@@ -246,7 +245,7 @@ async def mirror(count: int = 2, off: Iterable[int] = (), **options: Any) -> Asy
 
 
 async def healed(bench: Bench) -> None:
-    """Heal, and nothing may be left."""
+    """Heal, and assert that the bricks are equal and have no pending counters."""
     report = await afr_of(bench).heal()
 
     assert report.clean, report
@@ -255,7 +254,7 @@ async def healed(bench: Bench) -> None:
 
 
 async def kill_heal_at(bench: Bench, fop: str) -> None:
-    """Begin a heal, and cancel it when it asks the second copy for this fop."""
+    """Start a heal, and cancel it when it sends `fop` to the second replica."""
     gate = Gate(bench.switches[1], fop)
     async with anyio.create_task_group() as group:
         group.start_soon(afr_of(bench).heal)
@@ -265,12 +264,12 @@ async def kill_heal_at(bench: Bench, fop: str) -> None:
 
 
 def locks_left(bench: Bench) -> int:
-    """Locks held and requests that wait, on all bricks."""
+    """Return the number of held and blocked locks on all bricks."""
     return sum(brick.locks.held + brick.locks.waiting for brick in bench.bricks)
 
 
 async def opened(bench: Bench, content: bytes = b"0123456789", flags: int = os.O_RDWR) -> Fd:
-    """A file, f, that is there and open."""
+    """Create the file `f`, and open it."""
     await bench.write("f", content)
     return await bench.open("f", flags)
 
@@ -298,6 +297,6 @@ __all__ = [
 
 @pytest.fixture(params=[False, True], ids=["step by step", "whole"])
 def made_whole(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
-    """Does one `mknod` bring the contents of a new file? Bricks of GlusterFS make it empty."""
+    """Whether `mknod` may carry the contents of a new file. GlusterFS bricks create it empty."""
     monkeypatch.setattr(Switch, "makes_whole", request.param)
     return bool(request.param)

@@ -33,9 +33,9 @@ class Paths:
         return iatt
 
     async def loc(self, path: str) -> Loc:
-        """The place of a path, whether or not something stands there."""
-        above, _, name = path.rpartition("/")
-        parent = (await self.find(above)).gfid if above else ROOT_GFID
+        """Return the parent and name of a path, which need not exist."""
+        parent_path, _, name = path.rpartition("/")
+        parent = (await self.find(parent_path)).gfid if parent_path else ROOT_GFID
         return Loc(parent=parent, name=name.encode())
 
     async def mkdir(self, path: str, mode: int = 0o755) -> Gfid:
@@ -80,7 +80,7 @@ class Paths:
         await self.top.mknod(self.requesting(), await self.loc(path), stat.S_IFIFO | 0o600, 0, 0)
 
     async def make_whole(self, path: str, data: bytes) -> None:
-        """A file that gets its name together with its contents and owner."""
+        """Create a file with its contents and owner in one `mknod`."""
         call = self.requesting()
         call = call.with_xdata({**(call.xdata or {}), **InlineFile(data, uid=7, gid=8).xdata})
         await self.top.mknod(call, await self.loc(path), stat.S_IFREG | 0o640, 0, 0)
@@ -116,18 +116,18 @@ class Paths:
             self.top.release(fd)
 
     async def tree(self, path: str = "") -> dict[str, object]:
-        """What an application sees, by path: None for a directory, a file's bytes, a symlink's target, or the kind."""
+        """Map each path to a file's bytes, a symlink's target, None for a directory, or else the file type."""
         seen: dict[str, object] = {}
         for name in await self.entries(path):
-            inside = f"{path}/{name}" if path else name
+            entry_path = f"{path}/{name}" if path else name
             try:
-                iatt = await self.find(inside)
+                iatt = await self.find(entry_path)
             except FileNotFoundError:
-                continue  # what a failure left was settled by this lookup
+                continue  # the lookup removed the leftover of a failed operation
             if iatt.is_dir:
-                seen |= {inside: None, **await self.tree(inside)}
+                seen |= {entry_path: None, **await self.tree(entry_path)}
             elif iatt.is_file:
-                seen[inside] = await self.read(inside)
+                seen[entry_path] = await self.read(entry_path)
             else:
-                seen[inside] = await self.readlink(inside) if iatt.is_symlink else iatt.kind
+                seen[entry_path] = await self.readlink(entry_path) if iatt.is_symlink else iatt.kind
         return seen

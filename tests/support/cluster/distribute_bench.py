@@ -1,4 +1,4 @@
-"""A distribute over memory bricks behind gates that fail on demand, with fops by path, and a scan of the disks."""
+"""A test bench for distribute: fops by path, memory bricks that fail on demand, and a placement check."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Bench(Paths):
     plan: Plan
 
     def on(self, path: str) -> dict[int, str]:
-        """What each child has at a path: `file`, `link`, `directory`, ..."""
+        """Return the type of the entry at `path` on each child that has one: `file`, `link`, `directory`, ..."""
         found = {number: whole(store).get(f"/{path}") for number, store in enumerate(self.disks)}
         return {
             number: "link" if LINKTO_KEY in entry.xattrs and entry.mode & 0o7777 == 0o1000 else entry.kind
@@ -43,10 +43,12 @@ class Bench(Paths):
         return fd
 
     async def names_for(self, child: int, directory: str = "") -> Iterator[str]:
-        """New names that are hashed to a child."""
+        """Return an iterator of names that hash to this child."""
         layout = await layout_of(self.top.dht, (await self.find(directory)).gfid if directory else ROOT_GFID)
-        every = (f"n{number}" for number in numbers())
-        return (name for name in every if child_for(layout, self.top.dht.hash_of(name.encode())) is self.gates[child])
+        candidates = (f"n{number}" for number in numbers())
+        return (
+            name for name in candidates if child_for(layout, self.top.dht.hash_of(name.encode())) is self.gates[child]
+        )
 
 
 @asynccontextmanager
@@ -57,7 +59,7 @@ async def distributed(
     off: Sequence[int] = (),
     **more: Any,
 ) -> AsyncIterator[Bench]:
-    """A distribute over `count` bricks, each behind a gate named c0, c1, ..."""
+    """Yield a bench with a distribute over `count` bricks. Its children are named c0, c1, ..."""
     disks, plan = disks or [MemoryStore() for _ in range(count)], plan or Plan()
     gates = [Gate(f"c{number}", (Memory(f"m{number}", store=store),), plan=plan) for number, store in enumerate(disks)]
     async with Graph(Distribute("dht", gates, **more)) as graph:
@@ -68,14 +70,17 @@ async def distributed(
 
 
 def whole(store: MemoryStore) -> dict[str, Any]:
-    """The tree of a brick, with the xattrs that `image` leaves out."""
+    """Return a brick's image, including the xattrs that `image` omits."""
     xattrs = {path: dict(inode.xattrs) for path, inode in store.walk()}
     return {path: item._replace(xattrs=xattrs[path]) for path, item in store.image().items()}
 
 
 def breaches(disks: Sequence[MemoryStore]) -> list[str]:
-    """Each file is on one child, and where its name is hashed to there is a link file, if it is not there itself. A
-    directory is on all children, the same everywhere, with a layout that has no gap."""
+    """Return the violations of distribute's placement rules.
+
+    A file is on exactly one child, and its link files point there. A directory is equal on all children, and its layout
+    has no gap.
+    """
     found: list[str] = []
     images = [whole(store) for store in disks]
     for path in sorted(set().union(*images)):
@@ -90,17 +95,17 @@ def breaches(disks: Sequence[MemoryStore]) -> list[str]:
             if not is_complete(layout):
                 found.append(f"{path}: the layout has a gap: {layout}")
             if path != "/" and [copy.xattrs.get(MDS_KEY) for copy in folders.values()].count(bytes(4)) != 1:
-                found.append(f"{path}: not one copy that counts")
+                found.append(f"{path}: expected exactly one metadata server")
             continue
         links = {number: copy for number, copy in copies.items() if LINKTO_KEY in copy.xattrs}
         files = copies.keys() - links.keys()
         if len(files) != 1:
             found.append(f"{path}: a file on {sorted(files)}, with link files on {sorted(links)}")
             continue
-        (place,) = files
+        (holder,) = files
         for number, link in links.items():
-            if link.xattrs[LINKTO_KEY] != f"c{place}\0".encode() or link.gfid != copies[place].gfid or link.content:
-                found.append(f"{path}: the link file on {number} does not lead to {place}")
+            if link.xattrs[LINKTO_KEY] != f"c{holder}\0".encode() or link.gfid != copies[holder].gfid or link.content:
+                found.append(f"{path}: the link file on {number} does not lead to {holder}")
             if link.mode & 0o7777 != 0o1000:
                 found.append(f"{path}: the link file on {number} has the mode {link.mode:o}")
     return found
@@ -116,7 +121,7 @@ Disks = list[MemoryStore]
 
 @asynccontextmanager
 async def over_mirrors(disks: list[Disks], plan: Plan | None = None) -> AsyncIterator[Bench]:
-    """Each child of the distribute keeps a copy on each of its disks."""
+    """Yield a bench in which each child of the distribute is a mirror of its disks."""
     plan = plan or Plan()
     mirrors = []
     for child, copies in enumerate(disks):
@@ -130,12 +135,12 @@ async def over_mirrors(disks: list[Disks], plan: Plan | None = None) -> AsyncIte
 
 
 SAME = {errno.EEXIST: errno.ENOTEMPTY, errno.EINVAL: errno.ENOTDIR}
-"""rename may answer either, for a directory that is not empty, and for a directory that is moved onto a file in it."""
+"""Interchangeable errnos of rename: for a non-empty target, and for moving a directory onto a file inside it."""
 PATHS = [f"{above}{name}" for above in ("", "d/", "e/", "d/d/") for name in ("a", "b", "c", "d", "e")]
 
 
 async def step(random: Random, paths: Paths, number: int, among: Sequence[str] = PATHS) -> int | None:
-    """One change at random paths. The errno that it ends with."""
+    """Make one random change. Return its errno, or None."""
     one, two = random.choice(among), random.choice(among)
     steps: list[Callable[[], Awaitable[object]]] = [
         lambda: paths.write(one, b"%d" % number),

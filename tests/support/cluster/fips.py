@@ -8,7 +8,7 @@ from volgraph import Translator
 
 
 class Fips(Translator):
-    """Answers as a brick with `storage.fips-mode-rchecksum on`."""
+    """Replies like a brick with `storage.fips-mode-rchecksum on`."""
 
     async def rchecksum(self, call, fd, offset, length):
         reply = await self.child.rchecksum(call, fd, offset, length)

@@ -1,4 +1,4 @@
-"""Disks that remember whose copies they hold, and the mirrors over them."""
+"""Mirrors over memory stores that outlive their clients, for tests of replica identities."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NAMES = ("b0", "b1", "b2")
 async def mirror_of_stores(
     stores: Iterable[MemoryStore], off: Iterable[int] = (), **options: Any
 ) -> AsyncIterator[Bench]:
-    """A new client over bricks that are there already; those `off` are away from the start."""
+    """Open a new client over existing stores. Some replicas may be offline from the start."""
     options.setdefault("self_heal_daemon", False)
     bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
     switches = [Switch(f"b{number}", (brick,), on=number not in off) for number, brick in enumerate(bricks)]
@@ -38,7 +38,7 @@ def disks(count: int) -> list[MemoryStore]:
 
 
 async def used(count: int) -> list[MemoryStore]:
-    """The disks of a mirror with one file."""
+    """Return the stores of a mirror that holds the file `d/f`."""
     stores = disks(count)
     async with mirror_of_stores(stores) as bench:
         await bench.mkdir("d")
@@ -52,12 +52,12 @@ def identity(store: MemoryStore, key: str = KEY) -> Identity | None:
 
 
 def rejected(afr: Afr) -> dict[str, Reject]:
-    """Return why each rejected replica is, by name."""
+    """Map the name of each rejected replica to the reason."""
     return {member.name: member.rejection.reason for member in afr.replicas.members if member.rejection is not None}
 
 
 async def filled(bench: Bench, name: str) -> None:
-    """Accept a child, heal, and all copies are alike."""
+    """Accept a replica, heal, and assert that all replicas are online and equal."""
     await afr_of(bench).accept(name)
     report = await afr_of(bench).heal(full=True)
 

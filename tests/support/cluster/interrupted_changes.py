@@ -13,7 +13,7 @@ from volgraph.translators import Afr, Client, Memory, Server
 
 
 async def do(vol, step):
-    """True if it has succeeded."""
+    """Run a step. Return True on success, the errno's name for EIO, ENOTCONN and ESTALE, and otherwise False."""
     name, *paths = step.split()
     try:
         await getattr(vol, name)(*[f"/{path}" for path in paths], *[b"new"] * (name == "write_bytes"))
@@ -30,14 +30,14 @@ async def fill(vol, paths):
 async def tree(vol, top=""):
     found = {}
     for path in [f"{top}/{name}" for name in await vol.listdir(top or "/")]:
-        with suppress(FileNotFoundError):  # the first copy lists a name that is outvoted
+        with suppress(FileNotFoundError):  # the first replica lists an entry that the majority lacks
             is_folder = S_ISDIR((await vol.stat(path)).st_mode)
             found |= {path: None, **await tree(vol, path)} if is_folder else {path: await vol.read_bytes(path)}
     return found
 
 
 class Mortal(Client):
-    """Its fops can be replaced."""
+    """A client without slots, so that a test can patch the fops of one instance."""
 
 
 @asynccontextmanager

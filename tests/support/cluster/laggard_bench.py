@@ -1,4 +1,4 @@
-"""A mirror with a child that does not answer."""
+"""Helpers for mirrors with a straggler: a child that does not reply."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from tests.support.cluster.bench import Bench, Gate, healed, locks_left
 
 SOON = 0.05
 LONG = 10.0
-"""Whoever waits that long hangs."""
+"""A call that takes this long is considered hung."""
 BUSY, GONE, FULL = errno.EAGAIN, errno.ENOTCONN, errno.ENOSPC
 
 
 def hung(bench: Bench, *fops: str, child: int = 1) -> Gate:
-    """From now on that child does what it is asked by these fops, and does not answer."""
+    """Make a child execute these fops without replying."""
     return Gate(bench.switches[child], *fops)
 
 

@@ -1,4 +1,4 @@
-"""Two clients of some copies, who lock one file, in virtual time."""
+"""Helpers for two clients of a mirror that lock the same file, in virtual time."""
 
 from __future__ import annotations
 
@@ -19,59 +19,59 @@ UNLOCK = Flock(LockType.UNLOCK)
 SECONDS_MAX = 600
 
 
-def in_virtual_time(play: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """A test that is run by the simulated loops of both backends."""
+def in_virtual_time(scenario: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+    """Turn a coroutine function into a test that runs on the simulated loops of both backends."""
 
     @pytest.mark.parametrize("backend", BACKENDS)
     def test(backend: str) -> None:
         async def bounded() -> None:
             with anyio.fail_after(SECONDS_MAX):
-                await play()
+                await scenario()
 
         run(bounded, 0, backend)
 
-    test.__name__, test.__doc__ = play.__name__, play.__doc__
+    test.__name__, test.__doc__ = scenario.__name__, scenario.__doc__
     return test
 
 
-async def refusal(answer: Awaitable[object]) -> int:
-    """The errno of a fop; 0 if it succeeds."""
+async def refusal(reply: Awaitable[object]) -> int:
+    """Return the errno of a fop, or 0 if it succeeds."""
     try:
-        await answer
+        await reply
     except OSError as error:
         return error.errno or errno.EIO
     return 0
 
 
-async def lock(person: Person, fd: Fd, flock: Flock = WHOLE, command: LockCommand = SET) -> int:
-    return await refusal(person.afr.lk(person.call, fd, command, flock))
+async def lock(client: Person, fd: Fd, flock: Flock = WHOLE, command: LockCommand = SET) -> int:
+    return await refusal(client.afr.lk(client.call, fd, command, flock))
 
 
-async def go(child: int, *people: Person) -> None:
-    for person in people:
-        person.connections[child].go_down()
+async def go(child: int, *clients: Person) -> None:
+    for client in clients:
+        client.connections[child].go_down()
     await anyio.sleep(0.1)
 
 
-async def come(child: int, *people: Person) -> None:
-    for person in people:
-        person.connections[child].come_up()
+async def come(child: int, *clients: Person) -> None:
+    for client in clients:
+        client.connections[child].come_up()
     await anyio.sleep(0.1)
 
 
 async def both(one: Person, two: Person) -> tuple[Fd, Fd]:
-    """A file that both have open."""
+    """Create a file, and open it on both clients."""
     return await one.make(b"f", b"text"), await two.open(b"f")
 
 
-def held_by(person: Person, fd: Fd) -> list[int]:
-    """How many locks this client holds, brick by brick."""
-    return [sum(lock.owner == person.call.lk_owner for lock in b.locks.holders(fd.gfid)) for b in person.bricks]
+def held_by(client: Person, fd: Fd) -> list[int]:
+    """Return the number of locks that this client holds on each brick."""
+    return [sum(lock.owner == client.call.lk_owner for lock in b.locks.holders(fd.gfid)) for b in client.bricks]
 
 
-async def is_lost(person: Person, fd: Fd) -> bool:
-    """Is everything that goes through it EBADFD? Else nothing is."""
-    call, afr = person.call, person.afr
+async def is_lost(client: Person, fd: Fd) -> bool:
+    """Return whether the fd fails with EBADFD. Assert that either all fops do or none does."""
+    call, afr = client.call, client.afr
     fops: list[Callable[[], Awaitable[Any]]] = [
         lambda: afr.readv(call, fd, 1, 0),
         lambda: afr.writev(call, fd, b"T", 0),
@@ -82,10 +82,10 @@ async def is_lost(person: Person, fd: Fd) -> bool:
         lambda: afr.lk(call, fd, GET, WHOLE),
         lambda: afr.lk(call.owned_by(b"another"), fd, SET, UNLOCK),
     ]
-    told = {await refusal(fop()) for fop in fops}
-    assert told in ({0}, {errno.EBADFD})
-    return told == {errno.EBADFD}
+    errnos = {await refusal(fop()) for fop in fops}
+    assert errnos in ({0}, {errno.EBADFD})
+    return errnos == {errno.EBADFD}
 
 
-def waiting(person: Person, fd: Fd, flock: Flock = WHOLE) -> ReplyFuture[int]:
-    return person.afr.tasks.start(lock(person, fd, flock, WAIT))
+def waiting(client: Person, fd: Fd, flock: Flock = WHOLE) -> ReplyFuture[int]:
+    return client.afr.tasks.start(lock(client, fd, flock, WAIT))

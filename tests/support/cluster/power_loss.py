@@ -23,32 +23,32 @@ from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.cluster.afr.heal.resync import TRUSTED
 
 
-def lose_power(bench: Bench, *losers: int) -> None:
-    for loser in losers:
-        bench.switches[loser].turn(False)
-        bench.bricks[loser].crash("synced")
-    for loser in losers:
-        bench.bricks[loser].restart()
-        bench.switches[loser].turn(True)
+def lose_power(bench: Bench, *children: int) -> None:
+    for child in children:
+        bench.switches[child].turn(False)
+        bench.bricks[child].crash("synced")
+    for child in children:
+        bench.bricks[child].restart()
+        bench.switches[child].turn(True)
 
 
 async def pin(bench: Bench, child: int, gfid: Gfid, *, is_dir: bool = False) -> None:
-    """What one copy has of an object is on its disk."""
+    """Sync an object on one brick."""
     brick, fd = bench.bricks[child], Fd(gfid, is_dir=is_dir)
     await (brick.fsyncdir if is_dir else brick.fsync)(Call(), fd)
 
 
 @attrs.define(eq=False)
 class LostPower(Translator):
-    """Stands for a brick after a loss of power: its root says so, until it is told that it is trusted."""
+    """Simulates a brick after a power loss: its root reports `SUSPECT_KEY` until the healer clears it."""
 
     suspect: bool = True
 
     def lookup(self, call: Call, loc: Loc) -> Any:
-        answer: Any = self.child.lookup(call, loc)
+        ready: Any = self.child.lookup(call, loc)
         if not self.suspect or loc.gfid != ROOT_GFID:
-            return answer
-        reply: LookedUp = answer.value
+            return ready
+        reply: LookedUp = ready.value
         return ReadyReply(LookedUp(reply.iatt, reply.postparent, {**(reply.xdata or {}), SUSPECT_KEY: 1}))
 
     def setxattr(self, call: Call, loc: Loc, values: Mapping[str, bytes], flags: int = 0) -> Any:

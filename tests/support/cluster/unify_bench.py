@@ -1,4 +1,4 @@
-"""A unify over memory bricks behind gates that fail on demand, with fops by path, and a scan of the disks."""
+"""A test bench for unify: fops by path, memory bricks that fail on demand, and a placement check."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ from volgraph.translators.storage.memory import Memory, MemoryStore
 
 @attrs.define(eq=False)
 class Plan:
-    """Which fop fails, counted over all gates of a bench, and how.
+    """Which fop fails, counted over all bricks of a bench, and how.
 
-    refuse: the brick does nothing and answers EIO. lose: the brick does the fop, but the reply is lost (ENOTCONN).
+    refuse: the brick does nothing and returns EIO. lose: it executes the fop, but the reply is lost (ENOTCONN).
     down: the brick goes down before the fop. die: the client dies before the fop, so that no brick gets a later one.
     """
 
@@ -44,7 +44,7 @@ class Plan:
     armed: bool = True
     dead: bool = False
     shared: bool = False
-    """Other programs may change the disks, too."""
+    """Whether the bricks are remote, so that other clients may change them."""
 
     def strikes(self, node: str, fop: str) -> bool:
         if not self.armed:
@@ -55,19 +55,23 @@ class Plan:
 
 @attrs.define(eq=False)
 class Gate(Translator):
-    """Hands fops on unless the plan says otherwise."""
+    """Forwards fops to a memory brick, and injects the fault of its plan.
+
+    Unlike `FaultInjector`, it crashes the brick itself, keeps the client's locks when a reply is lost, and can delay
+    fops at random.
+    """
 
     plan: Plan = attrs.field(factory=Plan, kw_only=True)
     on: bool = True
     dither: Random | None = None
-    """Delays each fop by a random number of turns, so that other tasks go first."""
+    """Delays each fop by a random number of loop iterations, to vary the order of tasks."""
 
     def relay(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
         if self.dither is not None:
-            return self._later(self.dither.randrange(4), fop, *args, **kwargs)
+            return self._relay_delayed(self.dither.randrange(4), fop, *args, **kwargs)
         return self._now(fop, *args, **kwargs)
 
-    async def _later(self, turns: int, fop: Any, *args: Any, **kwargs: Any) -> Any:
+    async def _relay_delayed(self, turns: int, fop: Any, *args: Any, **kwargs: Any) -> Any:
         for _ in range(turns):
             await anyio.lowlevel.checkpoint()
         return await self._now(fop, *args, **kwargs)
@@ -76,12 +80,12 @@ class Gate(Translator):
         if not self.on or self.plan.dead:
             raise fail(errno.ENOTCONN, self.name)
         if self.plan.strikes(self.name, fop.__name__):
-            self._strike(fop, *args, **kwargs)
+            self._inject(fop, *args, **kwargs)
         return super().relay(fop, *args, **kwargs)
 
-    def _strike(self, fop: Any, *args: Any, **kwargs: Any) -> None:
+    def _inject(self, fop: Any, *args: Any, **kwargs: Any) -> None:
         if self.plan.fate == "refuse":
-            if any(arg is EntryLockCommand.UNLOCK for arg in args):  # no brick keeps a lock that is given back
+            if any(arg is EntryLockCommand.UNLOCK for arg in args):  # an unlock takes effect even if it fails
                 super().relay(fop, *args, **kwargs)
             raise fail(errno.EIO, self.name)
         if self.plan.fate == "lose":
@@ -94,7 +98,7 @@ class Gate(Translator):
         raise fail(errno.ENOTCONN, self.name)
 
     def turn(self, on: bool) -> None:
-        """Start the brick, or end its process, with which its locks go. The parents hear of either at once."""
+        """Restart or crash the brick, which then loses its locks. The parents are notified immediately."""
         self.on = on
         brick = self.child
         assert isinstance(brick, Memory)
@@ -106,7 +110,7 @@ class Gate(Translator):
 
 @attrs.define(eq=False)
 class SharedGate(Gate):
-    """Stands for the connection to a server."""
+    """Declares the brick remote, as a connection to a server does."""
 
     remote: ClassVar[bool] = True
 
@@ -131,19 +135,19 @@ class Bench(Paths):
     disks: Disks
     plan: Plan
     gfid: Gfid = ROOT_GFID
-    """An object that the test remembers."""
+    """A gfid that a test stores for later steps."""
 
     async def settled(self) -> None:
-        """What the unify does by itself when a member comes up is done."""
+        """Run the refresh that the unify starts when a member comes up."""
         await self.top._refresh_members()
 
     def holders(self, path: str) -> list[int]:
-        """The children that have something at a path."""
+        """Return the children that have an entry at `path`."""
         return [number for number, store in enumerate(self.disks.children) if f"/{path}" in store.image()]
 
 
 async def replace(disks: Disks, number: int) -> None:
-    """Put a blank disk in the place of a child's, and accept it."""
+    """Replace a child's disk with a blank one, and accept it."""
     disks.children[number] = MemoryStore()
     async with unified(disks=disks, self_heal="off") as bench:
         await bench.top.accept(f"c{number}")
@@ -153,7 +157,7 @@ async def replace(disks: Disks, number: int) -> None:
 async def unified(
     count: int = 2, disks: Disks | None = None, plan: Plan | None = None, off: Sequence[int] = (), **options: Any
 ) -> AsyncIterator[Bench]:
-    """A unify over `count` bricks and a namespace, each behind a gate named c0, c1, ... and names."""
+    """Yield a bench with a unify over `count` children, c0, c1, ..., and the namespace `names`."""
     disks, plan = disks or Disks.blank(count), plan or Plan()
     gate = SharedGate if plan.shared else Gate
     namespace = gate("names", (Memory("m-names", store=disks.namespace),), plan=plan)
@@ -170,10 +174,13 @@ async def unified(
 
 
 def breaches(disks: Disks) -> list[str]:
-    """unify-placement: a file is in the namespace and on one child, a directory everywhere; kind and gfid agree."""
+    """Return the violations of unify-placement.
+
+    A file is in the namespace and on one child, a directory is everywhere, and types and gfids agree.
+    """
     found: list[str] = []
     names = disks.namespace.image()
-    names.pop("/.volgraph-journal", None)  # of a client that is at work, or was killed
+    names.pop("/.volgraph-journal", None)  # belongs to a running or killed client
     children = [store.image() for store in disks.children]
     ids = [
         next((value for key, value in store.root.xattrs.items() if key.startswith("trusted.volgraph.disk.")), None)
@@ -190,11 +197,11 @@ def breaches(disks: Disks) -> list[str]:
             if entry.kind == "directory" and path != "/" and (copy.mode, copy.uid) != (entry.mode, entry.uid):
                 found.append(f"{path}: child {number} has another mode or owner")
         if entry.kind == "file" and entry.content:
-            found.append(f"{path}: the stand-in is not empty")
+            found.append(f"{path}: the namespace entry is not empty")
         xattrs = dict(entry.xattrs)
         label = next((xattrs.pop(key) for key in entry.xattrs if key.endswith(".label")), None)
         if xattrs or (label is not None and entry.kind == "directory"):
-            found.append(f"{path}: an intent is left, or an xattr is where it should not be: {sorted(entry.xattrs)}")
+            found.append(f"{path}: leftover intent or misplaced xattr: {sorted(entry.xattrs)}")
         if label is not None and [label[1:17]] != [ids[number] for number, _ in copies]:
             found.append(f"{path}: the label names another child")
     for number, image in enumerate(children):
@@ -203,7 +210,7 @@ def breaches(disks: Disks) -> list[str]:
 
 
 async def error_of(attempt: Awaitable[object]) -> int | None:
-    """The errno of what fails; None for what succeeds."""
+    """Return the errno of a call, or None if it succeeds."""
     try:
         await attempt
     except OSError as error:
@@ -212,7 +219,7 @@ async def error_of(attempt: Awaitable[object]) -> int | None:
 
 
 class Fork(Translator):
-    """Holds several tops together in one graph."""
+    """A root that joins several volumes in one graph."""
 
     def notify(self, event: Event) -> None:
         if isinstance(event, ParentUp):
@@ -221,7 +228,7 @@ class Fork(Translator):
 
 @asynccontextmanager
 async def clients(count: int, seed: int, disks: Disks, seams: Seams | None = None) -> AsyncIterator[list[Bench]]:
-    """Several unifies of one volume over the same bricks; every fop takes its own time."""
+    """Yield one bench per client of the same bricks. Every fop has a random delay."""
     dither, plan = Random(seed), Plan()
     namespace = Gate("names", (Memory("m-names", store=disks.namespace),), plan=plan)
     gates = [Gate(f"c{at}", (Memory(f"m{at}", store=store),), plan=plan) for at, store in enumerate(disks.children)]
@@ -233,19 +240,19 @@ async def clients(count: int, seed: int, disks: Disks, seams: Seams | None = Non
 
 
 async def names_of(bench: Bench, path: str = "") -> list[str]:
-    """All paths."""
+    """Return all paths below a directory, sorted."""
     found = []
     for name, iatt in (await bench.entries(path)).items():
-        inside = f"{path}/{name}" if path else name
-        found += [inside, *(await names_of(bench, inside) if iatt is not None and iatt.is_dir else ())]
+        entry_path = f"{path}/{name}" if path else name
+        found += [entry_path, *(await names_of(bench, entry_path) if iatt is not None and iatt.is_dir else ())]
     return sorted(found)
 
 
 def pool(folder: Path, checks: float = 0) -> Unify:
     for name in "abn":
         (folder / name).mkdir(parents=True, exist_ok=True)
-    how: dict[str, Any] = {"io_mode": "inline", "health_check_interval": checks}
-    a, b, n = (Posix(name, directory=str(folder / name), **how) for name in "abn")
+    options: dict[str, Any] = {"io_mode": "inline", "health_check_interval": checks}
+    a, b, n = (Posix(name, directory=str(folder / name), **options) for name in "abn")
     return Unify("pool", [a, b], namespace=n)
 
 

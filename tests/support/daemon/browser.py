@@ -1,6 +1,6 @@
-"""A headless Chromium that a test drives: it opens a page, and evaluates JavaScript there.
+"""Drive a headless Chromium: open a page, and evaluate JavaScript in it.
 
-Commands and answers are JSON, each with a zero byte at its end, over two pipes (`--remote-debugging-pipe`).
+Commands and replies are NUL-terminated JSON messages on two pipes (`--remote-debugging-pipe`).
 """
 
 from __future__ import annotations
@@ -24,27 +24,27 @@ OPTIONS = (
     "--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking"
     " --disable-component-update --disable-sync --remote-debugging-pipe"
 )
-ROOT_NEEDS = " --no-sandbox" if os.geteuid() == 0 else ""
+ROOT_OPTIONS = " --no-sandbox" if os.geteuid() == 0 else ""
 
 
 @attrs.define
 class Tab:
     _commands: BinaryIO
-    _answers: BinaryIO
+    _replies: BinaryIO
     _session: str = ""
     _number: int = 0
 
     def open(self, url: str) -> None:
-        target = self._ask("Target.createTarget", url="about:blank")["targetId"]
-        self._session = self._ask("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
-        self._ask("Page.navigate", url=url)
+        target = self._request("Target.createTarget", url="about:blank")["targetId"]
+        self._session = self._request("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
+        self._request("Page.navigate", url=url)
         self.wait_for("document.readyState === 'complete'")
 
     def evaluate(self, script: str) -> Any:
-        """The value of an expression, or of the promise that it is."""
-        answer = self._ask("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
-        assert "exceptionDetails" not in answer, answer
-        return answer["result"].get("value")
+        """Return the value of an expression, after awaiting it if it is a promise."""
+        reply = self._request("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
+        assert "exceptionDetails" not in reply, reply
+        return reply["result"].get("value")
 
     def wait_for(self, script: str) -> None:
         """Return as soon as the expression is true."""
@@ -54,33 +54,33 @@ class Tab:
             error.add_note(f"the page shows: {self.evaluate('document.body.innerText')}")
             raise
 
-    def _ask(self, method: str, **parameters: object) -> Any:
+    def _request(self, method: str, **parameters: object) -> Any:
         self._number += 1
-        asked = {"id": self._number, "method": method, "params": parameters}
+        request = {"id": self._number, "method": method, "params": parameters}
         self._commands.write(
-            json.dumps(asked | ({"sessionId": self._session} if self._session else {})).encode() + b"\0"
+            json.dumps(request | ({"sessionId": self._session} if self._session else {})).encode() + b"\0"
         )
         self._commands.flush()
         while True:
-            answer = json.loads(self._next())
-            if answer.get("id") == self._number:
-                assert "error" not in answer, answer
-                return answer["result"]
+            reply = json.loads(self._read_message())
+            if reply.get("id") == self._number:
+                assert "error" not in reply, reply
+                return reply["result"]
 
-    def _next(self) -> bytes:
+    def _read_message(self) -> bytes:
         found = bytearray()
-        while (byte := self._answers.read(1)) != b"\0":
-            assert byte, "the browser has ended"
+        while (byte := self._replies.read(1)) != b"\0":
+            assert byte, "the browser has exited"
             found += byte
         return bytes(found)
 
 
 @contextmanager
 def browser(folder: Path) -> Iterator[Tab]:
-    """`folder`: for what it keeps."""
+    """Start Chromium with its profile in `directory`."""
     theirs_in, ours_out = os.pipe()
     ours_in, theirs_out = os.pipe()
-    command = f"exec {CHROMIUM} {OPTIONS}{ROOT_NEEDS} --user-data-dir={shlex.quote(str(folder))}"
+    command = f"exec {CHROMIUM} {OPTIONS}{ROOT_OPTIONS} --user-data-dir={shlex.quote(str(folder))}"
     process = subprocess.Popen(
         ["bash", "-c", f"{command} 3<&{theirs_in} 4>&{theirs_out}"],
         pass_fds=(theirs_in, theirs_out),
@@ -89,9 +89,9 @@ def browser(folder: Path) -> Iterator[Tab]:
     )
     os.close(theirs_in)
     os.close(theirs_out)
-    with open(ours_out, "wb") as commands, open(ours_in, "rb") as answers:
+    with open(ours_out, "wb") as commands, open(ours_in, "rb") as replies:
         try:
-            yield Tab(commands, answers)
+            yield Tab(commands, replies)
         finally:
             process.terminate()
             process.wait(HANG_SECONDS)

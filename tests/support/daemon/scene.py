@@ -1,4 +1,4 @@
-"""Two programs over the same two bricks, under virtual time: one keeps the mirror, the other one uses it."""
+"""A keeper and an application that share a mirror of two served bricks, in virtual time."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PLAN = Plan(SpecWords("m.vol"), wait=10.0)
 
 @attrs.define
 class Program:
-    """One of the two. Each of its switches stands for its connection to a brick."""
+    """One client of the mirror, with its links to the bricks."""
 
     volume: Volume
     a: Switch
@@ -41,7 +41,7 @@ class Scene:
 
 @asynccontextmanager
 async def program(network: SimNetwork, name: str, plan: Plan | None) -> AsyncIterator[Program]:
-    """With a plan it keeps the mirror. Without, it heals nothing, and takes each change that one copy has taken."""
+    """Open a client. With a `plan` it is the keeper; otherwise it does not heal, and its quorum is one replica."""
 
     def connection(brick: str) -> Switch:
         return Switch(
@@ -55,14 +55,14 @@ async def program(network: SimNetwork, name: str, plan: Plan | None) -> AsyncIte
         if plan:
             await stack.enter_async_context(kept(graph, plan))
         else:
-            afr.offline_log.close()  # the log has what the keeper tells, and nothing else
+            afr.offline_log.close()  # so that only the keeper logs outages
         await graph.heard_from_all(10)
         yield Program(Volume(graph), a, b)
 
 
 @asynccontextmanager
 async def scene() -> AsyncIterator[Scene]:
-    """The bricks, and the program that uses them."""
+    """Start the bricks and the application's client."""
     network, bricks = SimNetwork(seed=1), (Memory("a"), Memory("b"))
     server = Server("server", bricks, listen_port=PORT, auth={"a": "*", "b": "*"})
     async with Graph(server, simulated(1, "server", network)), program(network, "user", None) as user:

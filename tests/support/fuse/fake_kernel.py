@@ -1,4 +1,4 @@
-"""Asks a mount what the kernel would ask it, through a socket in the place of `/dev/fuse`."""
+"""Send FUSE requests to a mount through a socket that replaces `/dev/fuse`."""
 
 import errno
 import os
@@ -18,7 +18,7 @@ from volgraph.graph import Graph, Translator
 
 
 class Refused(Exception):
-    """The answer is an error. The argument is its errno."""
+    """An error reply. The argument is the name of its errno."""
 
 
 @attrs.define(eq=False)
@@ -31,7 +31,7 @@ class FakeKernel:
         return await self.answer(self.send(kind, body, node, uid))
 
     def send(self, kind: Request, body: bytes = b"", node: int = abi.ROOT, uid: int = 0) -> int:
-        """Without waiting for the answer. Returns the number of the request."""
+        """Send a request without waiting for the reply, and return its id."""
         self.numbers += 1
         length = abi.REQUEST.size + len(body)
         self.socket.send(abi.REQUEST.pack(length, kind, self.numbers, node, uid, uid, 0, 0, 0) + body)
@@ -41,23 +41,23 @@ class FakeKernel:
         with anyio.fail_after(HANG_SECONDS):
             await anyio.wait_readable(self.socket)
         message = self.socket.recv(1 << 20)
-        length, code, answered = abi.ANSWER.unpack_from(message)
-        assert (length, answered) == (len(message), number)
+        length, code, reply_to = abi.ANSWER.unpack_from(message)
+        assert (length, reply_to) == (len(message), number)
         if code:
             raise Refused(errno.errorcode[-code])
         return message[abi.ANSWER.size :]
 
-    # --- what most tests need ----------------------------------------------------------------------------------------
+    # --- common requests ---------------------------------------------------------------------------------------------
 
     async def made(self, name: str) -> tuple[int, int]:
-        """The node and the open file of a new file."""
-        how = abi.CREATE.pack(os.O_RDWR, 0o100644, 0, 0)
-        answer = await self.ask(Request.CREATE, how + name.encode() + b"\0")
+        """Create a file, and return its node id and file handle."""
+        header = abi.CREATE.pack(os.O_RDWR, 0o100644, 0, 0)
+        answer = await self.ask(Request.CREATE, header + name.encode() + b"\0")
         return abi.ENTRY.unpack_from(answer)[0], abi.OPENED.unpack_from(answer, abi.ENTRY.size)[0]
 
     async def write(self, file: int, data: bytes, offset: int = 0, flags: int = 0) -> int:
-        how = abi.IO.pack(file, offset, len(data), 0, 0, flags, 0)
-        count, _ = abi.WRITTEN.unpack(await self.ask(Request.WRITE, how + data))
+        header = abi.IO.pack(file, offset, len(data), 0, 0, flags, 0)
+        count, _ = abi.WRITTEN.unpack(await self.ask(Request.WRITE, header + data))
         return int(count)
 
     async def read(self, file: int, size: int, offset: int = 0) -> bytes:
@@ -72,7 +72,7 @@ async def fake_kernel(top: Translator) -> AsyncIterator[FakeKernel]:
 
 @asynccontextmanager
 async def one_of_several(graph: Graph) -> AsyncIterator[FakeKernel]:
-    """One of several mounts of an open volume."""
+    """Mount a graph that is already running, and may have other mounts."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         theirs.setblocking(False)

@@ -1,4 +1,4 @@
-"""What replication has left on a brick: the counters of each object, and what the indices name; by path."""
+"""Read the changelog counters and heal indices of a brick, by path."""
 
 import os
 import struct
@@ -15,13 +15,12 @@ GFID = "trusted.gfid"
 Counters = tuple[int, int, int]
 """Data, metadata, entry."""
 Marks = dict[str, Counters]
-"""By `dirty`, or the index of the child that is blamed, or of one that missed a move of the object, as `1 moved`. What
-is zero is left out."""
+"""Nonzero counters. The key is `dirty`, the index of a blamed child, or `1 moved` if child 1 missed a move."""
 
 
 @attrs.frozen
 class Found:
-    """What one brick has of one object."""
+    """The type and the counters of one object on one brick."""
 
     kind: str = "nothing"
     marks: Marks = attrs.field(factory=dict)
@@ -32,23 +31,23 @@ NOTHING = Found()
 
 @attrs.frozen
 class Left:
-    """All that one brick says of a tree. Paths are relative to its top, which is "."."""
+    """The changelog of a tree on one brick. Paths are relative to the top of the tree, which is `.`."""
 
     objects: dict[str, Found]
     indices: dict[str, set[str]]
-    """`xattrop` and `dirty`: the objects they name."""
+    """The paths in the indices `xattrop` and `dirty`."""
     changed_names: dict[str, set[str]]
-    """The index `entry-changes`: directories, and names in them."""
+    """The index `entry-changes`: the changed entries of each directory."""
 
 
 def left_on(bricks: Sequence[Path], top: str) -> list[Left]:
-    """What is below the same folder of each brick."""
+    """Return the changelog of the directory `top` on each brick."""
     tops = [brick / top for brick in bricks]
     objects = [paths(each) for each in tops]
     names = [_names_by_gfid(each, found) for each, found in zip(tops, objects, strict=True)]
-    everywhere = {gfid: name for known in names for gfid, name in known.items()}  # an index may name what is gone
+    everywhere = {gfid: name for known in names for gfid, name in known.items()}  # an index may list a removed gfid
     return [
-        _left(brick, brick / top, found, {**everywhere, **known})
+        _read_changelog(brick, brick / top, found, {**everywhere, **known})
         for brick, found, known in zip(bricks, objects, names, strict=True)
     ]
 
@@ -60,11 +59,11 @@ def _names_by_gfid(top: Path, objects: Sequence[Path]) -> dict[bytes, list[str]]
     return names
 
 
-def _left(brick: Path, top: Path, objects: Sequence[Path], names: dict[bytes, list[str]]) -> Left:
+def _read_changelog(brick: Path, top: Path, objects: Sequence[Path], names: dict[bytes, list[str]]) -> Left:
     indices = brick / ".glusterfs/indices"
 
-    def named(index: str) -> dict[str, Path]:
-        """What an index names of this tree. Its own files have no gfid's name."""
+    def indexed(index: str) -> dict[str, Path]:
+        """Return the index entries that belong to this tree. The index's base file is skipped."""
         found = {}
         for path in indices.joinpath(index).iterdir() if indices.joinpath(index).is_dir() else ():
             if not path.name.startswith(index):
@@ -74,8 +73,8 @@ def _left(brick: Path, top: Path, objects: Sequence[Path], names: dict[bytes, li
 
     return Left(
         objects={str(path.relative_to(top)): Found(kind_of(path), marks_of(path)) for path in objects},
-        indices={index: set(named(index)) for index in ("xattrop", "dirty")},
-        changed_names={name: set(os.listdir(path)) for name, path in named("entry-changes").items()},
+        indices={index: set(indexed(index)) for index in ("xattrop", "dirty")},
+        changed_names={name: set(os.listdir(path)) for name, path in indexed("entry-changes").items()},
     )
 
 

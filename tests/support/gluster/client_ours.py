@@ -1,4 +1,4 @@
-"""A volume of ours, as a session tells it what to do."""
+"""The commands of a session, implemented with volgraph."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -9,8 +9,8 @@ import volgraph
 from tests.support.gluster.sessions import Verbs
 from volgraph.translators import Afr
 
-ALIKE = ("truncate", "chmod", "chown", "removexattr", "mkdir", "rmdir", "unlink", "rename", "link", "symlink", "mknod")
-"""The verbs that a session says in the words of a volume."""
+DIRECT = ("truncate", "chmod", "chown", "removexattr", "mkdir", "rmdir", "unlink", "rename", "link", "symlink", "mknod")
+"""The commands that map directly to `Volume` methods."""
 
 
 @contextmanager
@@ -43,5 +43,5 @@ def connected(volfile: Path, log: Path, bricks: Sequence[str]) -> Iterator[Verbs
             "fsync": lambda number: files[number].fsync(),
             "close": lambda number: files.pop(number).close(),
             "setxattr": setxattr,
-            **{verb: getattr(volume, verb) for verb in ALIKE},
+            **{verb: getattr(volume, verb) for verb in DIRECT},
         }

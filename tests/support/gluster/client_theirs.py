@@ -1,4 +1,4 @@
-"""The real client, by libgfapi, as a session tells it what to do."""
+"""The commands of a session, implemented with libgfapi."""
 
 import os
 from collections.abc import Iterator, Sequence
@@ -8,8 +8,8 @@ from pathlib import Path
 from tests.support.gluster.gfapi import Gfapi
 from tests.support.gluster.sessions import Verbs
 
-ALIKE = ("truncate", "chmod", "chown", "removexattr", "mkdir", "rmdir", "unlink", "rename", "link", "symlink", "mknod")
-"""The verbs that a session says in the words of libgfapi."""
+DIRECT = ("truncate", "chmod", "chown", "removexattr", "mkdir", "rmdir", "unlink", "rename", "link", "symlink", "mknod")
+"""The commands that map directly to `Gfapi` methods."""
 
 
 @contextmanager
@@ -18,8 +18,8 @@ def connected(volfile: Path, log: Path, bricks: Sequence[str]) -> Iterator[Verbs
     files: dict[int, int] = {}
 
     def up() -> list[int]:
-        place = client.getxattr("/", "trusted.glusterfs.pathinfo").decode()
-        return [number for number, name in enumerate(bricks) if f"<POSIX({name})" in place]
+        pathinfo = client.getxattr("/", "trusted.glusterfs.pathinfo").decode()
+        return [number for number, name in enumerate(bricks) if f"<POSIX({name})" in pathinfo]
 
     def create(path: str, number: int) -> None:
         files[number] = client.creat(path, os.O_RDWR | os.O_EXCL)
@@ -43,5 +43,5 @@ def connected(volfile: Path, log: Path, bricks: Sequence[str]) -> Iterator[Verbs
         "fsync": lambda number: client.fsync(files[number]),
         "close": lambda number: client.close(files.pop(number)),
         "setxattr": setxattr,
-        **{verb: getattr(client, verb) for verb in ALIKE},
+        **{verb: getattr(client, verb) for verb in DIRECT},
     }

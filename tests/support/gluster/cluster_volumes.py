@@ -19,8 +19,11 @@ def mounted(volume: Volume, kernel_keeps: Kept = "nothing") -> Iterator[Mount]:
 
 
 def unequal(bricks: Sequence[Path]) -> list[str]:
-    """What differs between bricks, and the marks that are left. Not the numbers of links: the real healer keeps what it
-    replaces in a directory of its own until its next round, minutes later."""
+    """Return the differences between bricks, and their pending counters.
+
+    Link counts are ignored: glustershd keeps a replaced file in a private directory until its next crawl, minutes
+    later.
+    """
     first, *others = (without_links(contents(brick)) for brick in bricks)
     found = [line for other in others for line in differences(first, other)]
     return found + [mark for brick in bricks for mark in marks(brick)]

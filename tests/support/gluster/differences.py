@@ -14,7 +14,7 @@ from tests.support.paths import ROOT
 
 @attrs.frozen
 class Difference:
-    """`holds` tells of one object on one brick, given what theirs and ours have left there, whether it is just that."""
+    """A known difference. `holds(theirs, ours)` returns whether it fully explains the states of one object."""
 
     name: str
     why: str
@@ -31,7 +31,7 @@ NAMES_TWICE_WHY = (
 
 
 def names_twice(found: Found) -> Found:
-    """What GlusterFS leaves, as we write it."""
+    """Convert GlusterFS's counters to volgraph's, in which entry changes also count as data."""
     if found.kind != "directory":
         return found
     marks: Marks = {
@@ -49,7 +49,7 @@ PARTS_MARKED_WHY = (
 
 
 def without_mark_of_parts(found: Found) -> Found:
-    """What ours leaves, but for this mark."""
+    """Remove volgraph's `incomplete` flag."""
     return Found(found.kind, {key: counters for key, counters in found.marks.items() if key != "incomplete"})
 
 
@@ -70,7 +70,7 @@ def counted_once(theirs: Found, ours: Found) -> bool:
 
 
 def told_once(theirs: Found, ours: Found) -> bool:
-    """Of what is not zero with theirs ours has exactly one."""
+    """Return whether volgraph's counter is exactly 1 wherever GlusterFS's is nonzero."""
     return same_signs(theirs.marks, ours.marks) and all(sum(counters) == 1 for counters in ours.marks.values())
 
 
@@ -165,10 +165,10 @@ DIFFERENCES = (
     MISSED_LINK,
 )
 OTHER_ANSWERS = (COMES_BACK,)
-"""Those that a caller sees."""
+"""The differences that change the result of a call."""
 
 ALL = "*"
-"""Every object that is not named."""
+"""Matches every path that has no entry of its own."""
 
 RENAMES = {"rename": RENAMED_ONCE, "rename-over": RENAMED_ONCE}
 LINKS = dict.fromkeys(
@@ -210,7 +210,7 @@ WITH_SHORTCUT: Mapping[str, Mapping[str, Difference]] = {
 
 
 def differences_of(history: History, optimistic: bool) -> Mapping[str, Difference]:
-    """By path."""
+    """Return the expected differences of a history, by path."""
     known = (WITH_SHORTCUT if optimistic else WITHOUT_SHORTCUT).get(history.name, {})
     return {**known, **LINKS} if history.troubled and history.name in MISSING_LINKS else known
 
@@ -241,9 +241,9 @@ def tables() -> str:
             )
             rows.append(f"| {' | '.join(cells)} |")
     everywhere = ((NAMES_TWICE, NAMES_TWICE_WHY), (PARTS_MARKED, PARTS_MARKED_WHY))
-    told = [f"- **{name}** (in all scenarios). {why}" for name, why in everywhere]
-    told += [f"- **{each.name}**. {each.why}" for each in DIFFERENCES]
-    return "\n" + "\n".join(rows) + "\n\n### Explanations\n\n" + "\n".join(told) + "\n\n"
+    explanations = [f"- **{name}** (in all scenarios). {why}" for name, why in everywhere]
+    explanations += [f"- **{each.name}**. {each.why}" for each in DIFFERENCES]
+    return "\n" + "\n".join(rows) + "\n\n### Explanations\n\n" + "\n".join(explanations) + "\n\n"
 
 
 if __name__ == "__main__":

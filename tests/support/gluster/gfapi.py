@@ -1,7 +1,7 @@
-"""libgfapi, GlusterFS's own client library, by ctypes: the peer that tests and benchmarks measure against.
+"""ctypes bindings for libgfapi, GlusterFS's client library, which tests and benchmarks use as a reference.
 
-It leaves threads behind, and its `glfs_fini` takes ten seconds, so it only runs in a process of its own that
-ends with `os._exit`. `in_child` makes that process, and calls there a function that a module has at its top:
+It leaves threads behind, and its `glfs_fini` takes ten seconds, so it only runs in a child process that
+exits with `os._exit`. `in_child` starts that process, and calls a module-level function in it:
 
     def size_of(client: Gfapi, path: str) -> int:
         return client.stat(path).st_size
@@ -33,11 +33,11 @@ CONNECT_SECONDS = 60.0
 LOG_WARNING = 5  # GlusterFS counts from 1, emergency, to 9, trace
 
 POSIX_VERSION = "10.3"
-"""The GlusterFS whose storage/posix can be made to run inside a program that is not glusterfsd."""
+"""The GlusterFS version whose storage/posix is known to run outside glusterfsd."""
 CONTEXT_OFFSET = 24
-"""Of the context in what `glfs_new` returns, in that version on x86-64."""
+"""The offset of the context in the result of `glfs_new`, in that version on x86-64."""
 LIST_OFFSETS = (5480, 5360)
-"""Of two lists in the context, which storage/posix uses and only glusterfsd makes."""
+"""The offsets of two lists in the context that storage/posix uses and only glusterfsd initializes."""
 
 
 class Stat(ctypes.Structure):
@@ -92,7 +92,7 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {  # name: result, arguments...
     "glfs_creat": (_PTR, _PTR, _TEXT, _INT, _MODE),
     "glfs_open": (_PTR, _PTR, _TEXT, _INT),
     "glfs_close": (_INT, _PTR),
-    # The last pointers of these four take attributes of before and after; NULL: not wanted.
+    # In these four, the last pointers receive the pre-op and post-op attributes, and may be NULL.
     "glfs_pread": (ctypes.c_ssize_t, _PTR, _PTR, _SIZE, _OFFSET, _INT, _PTR),
     "glfs_pwrite": (ctypes.c_ssize_t, _PTR, _TEXT, _SIZE, _OFFSET, _INT, _PTR, _PTR),
     "glfs_fsync": (_INT, _PTR, _PTR, _PTR),
@@ -117,7 +117,7 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {  # name: result, arguments...
 
 
 class Gfapi:
-    """A connected client. Paths are absolute in the volume, a `fd` comes from creat or open. Errors: OSError."""
+    """A connected client. Paths are absolute in the volume, and errors are raised as OSError."""
 
     def __init__(self, volfile: Path, log: Path) -> None:
         self._library = ctypes.CDLL(LIBRARY, use_errno=True)
@@ -128,7 +128,7 @@ class Gfapi:
         self._call("glfs_set_logging", self._fs, bytes(log), LOG_WARNING)
         self._call("glfs_set_volfile", self._fs, bytes(volfile))
         if "storage/posix" in volfile.read_text():
-            _make_lists(self._fs)
+            _init_lists(self._fs)
         self._call("glfs_init", self._fs)
         self._wait_for_children()
 
@@ -231,7 +231,7 @@ class Gfapi:
 
 
 def require_gfapi() -> None:
-    """Missing, when libgfapi cannot be used here."""
+    """Raise `Missing` if libgfapi cannot be used."""
     if platform.machine() != "x86_64":
         raise Missing("libgfapi", "its structures are declared for x86-64")
     try:
@@ -241,21 +241,21 @@ def require_gfapi() -> None:
 
 
 def require_posix_in_process() -> None:
-    """Missing, when storage/posix cannot be run inside a process of libgfapi here."""
+    """Raise `Missing` if storage/posix cannot run inside a libgfapi process."""
     require_gfapi()
     if shutil.which("glusterfsd") is None:
         raise Missing("glusterfsd")
-    told = subprocess.run(["glusterfsd", "--version"], capture_output=True, text=True, timeout=20).stdout.split()
-    if told[1:2] != [POSIX_VERSION]:
-        raise Missing("storage/posix in libgfapi", f"only known of GlusterFS {POSIX_VERSION}")
+    version = subprocess.run(["glusterfsd", "--version"], capture_output=True, text=True, timeout=20).stdout.split()
+    if version[1:2] != [POSIX_VERSION]:
+        raise Missing("storage/posix in libgfapi", f"supported only for GlusterFS {POSIX_VERSION}")
 
 
-def _make_lists(fs: int) -> None:
-    """Make the lists empty: each head points to itself. One that is not all zeros is none of them, and left alone."""
+def _init_lists(fs: int) -> None:
+    """Initialize the lists as empty, with each head pointing to itself. Nonzero memory means an unknown layout."""
     context = ctypes.c_uint64.from_address(fs + CONTEXT_OFFSET).value
     heads = {context + offset: (ctypes.c_uint64 * 2).from_address(context + offset) for offset in LIST_OFFSETS}
     if any(link for head in heads.values() for link in head):
-        raise OSError(errno.ENOTSUP, "this libgfapi lays out its context in another way")
+        raise OSError(errno.ENOTSUP, "this libgfapi has an unknown context layout")
     for address, head in heads.items():
         head[0] = head[1] = address
 
@@ -267,37 +267,37 @@ def in_child(
     log: Path,
     timeout: float = 120.0,
 ) -> R:
-    """The result of `work(client, *arguments)` in a process of its own, `timeout` seconds at most.
+    """Return `work(client, *arguments)`, run in a child process for at most `timeout` seconds.
 
-    Arguments and result are what JSON can say. OSError with the errno that the client got; RuntimeError, in
-    the child's words, for any other failure.
+    The arguments and the result must be JSON-serializable. An OSError of the client is raised with its errno, and any
+    other failure as a RuntimeError with the child's stderr.
     """
-    order = json.dumps([str(volfile), str(log), work.__module__, work.__qualname__, arguments])
+    request = json.dumps([str(volfile), str(log), work.__module__, work.__qualname__, arguments])
     child = subprocess.run(
-        [sys.executable, "-m", "tests.support.gluster.gfapi", order],
+        [sys.executable, "-m", "tests.support.gluster.gfapi", request],
         cwd=ROOT,
         capture_output=True,
         text=True,
         timeout=timeout,
     )
     if child.returncode != 0:
-        raise RuntimeError(f"the libgfapi process ended with status {child.returncode}:\n{child.stderr}")
-    answer = json.loads(child.stdout.splitlines()[-1])
-    if "errno" in answer:
-        raise OSError(answer["errno"], answer["message"])
-    result: R = answer["result"]
+        raise RuntimeError(f"the libgfapi process exited with status {child.returncode}:\n{child.stderr}")
+    reply = json.loads(child.stdout.splitlines()[-1])
+    if "errno" in reply:
+        raise OSError(reply["errno"], reply["message"])
+    result: R = reply["result"]
     return result
 
 
-def _child_main(order: str) -> None:
-    volfile, log, module, function, arguments = json.loads(order)
+def _child_main(request: str) -> None:
+    volfile, log, module, function, arguments = json.loads(request)
     work = getattr(importlib.import_module(module), function)
-    answer: dict[str, Any]
+    reply: dict[str, Any]
     try:
-        answer = {"result": work(Gfapi(Path(volfile), Path(log)), *arguments)}
+        reply = {"result": work(Gfapi(Path(volfile), Path(log)), *arguments)}
     except OSError as error:
-        answer = {"errno": error.errno, "message": error.strerror}
-    print(json.dumps(answer), flush=True)
+        reply = {"errno": error.errno, "message": error.strerror}
+    print(json.dumps(reply), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """A GlusterFS cluster of one machine: a real glusterd, and the bricks and healer that it starts.
 
-It has a loopback address, a folder and a socket of its own. glusterd refuses bricks on 127.0.0.1 and on localhost, but
+It has its own loopback address, directory and socket. glusterd refuses bricks on 127.0.0.1 and on localhost, but
 takes any other address of the loopback network:
 
     with running_cluster(tmp_path) as cluster:
@@ -28,9 +28,9 @@ from tests.support.waiting import wait_until
 
 PORT = 24007
 BRICK_PORTS = range(10000 + 500 * WORKER, 10500 + 500 * WORKER)
-"""glusterd finds a port free some time before its brick binds it. No other program of the tests takes one of these."""
+"""Reserved for glusterd, which checks that a port is free some time before its brick binds it."""
 LOGS = Path("/var/log/glusterfs/bricks")
-"""Bricks that glusterd starts write their logs here, whatever its own options say."""
+"""Bricks that glusterd starts log here, regardless of its options."""
 
 
 @attrs.define(eq=False)
@@ -47,7 +47,7 @@ class Volume:
 
     @property
     def volfile(self) -> str:
-        """As glusterd hands it out to clients on other machines."""
+        """The volfile that glusterd serves to remote clients."""
         return (self.cluster.folder / "state/vols" / self.name / f"{self.name}.tcp-fuse.vol").read_text()
 
     def set(self, **options: str) -> None:
@@ -56,26 +56,26 @@ class Volume:
         self.cluster.gluster("volume", "set", self.name, *(word for pair in pairs for word in pair))
 
     def start(self) -> None:
-        """Start the bricks that do not run, and wait for them."""
+        """Start the stopped bricks, and wait until all are running."""
         self.cluster.gluster("volume", "start", self.name, "force")
-        wait_until(lambda: len(self.pids()) == len(self.bricks), f"the bricks of {self.name} run")
+        wait_until(lambda: len(self.pids()) == len(self.bricks), f"the bricks of {self.name} to start")
 
     def kill_brick(self, number: int) -> None:
-        """End a brick as a crash would, and return once glusterd has noticed.
+        """Kill a brick, and wait until glusterd has noticed.
 
-        Where no process collects the ended brick, its id stays taken, and glusterd would not start it again. So the
-        file with the id goes."""
+        The pid file is removed, because glusterd would not restart a brick that remains a zombie.
+        """
         pid = self.pids()[self.bricks[number]]
         os.kill(pid, signal.SIGKILL)
-        wait_until(lambda: self.bricks[number] not in self.pids(), f"glusterd misses brick {number}")
+        wait_until(lambda: self.bricks[number] not in self.pids(), f"glusterd to notice the exit of brick {number}")
         for file in self.cluster.folder.glob("run/**/*.pid"):
             if file.read_text().strip() == str(pid):
                 file.unlink()
 
     def pids(self) -> dict[Path, int]:
-        """The ids of the bricks that run, as glusterd tells them."""
-        told = ElementTree.fromstring(self.cluster.gluster("volume", "status", self.name, "--xml"))
-        up = {node.findtext("path"): node for node in told.iter("node") if node.findtext("status") == "1"}
+        """Return the pids of the running bricks, as glusterd reports them."""
+        status = ElementTree.fromstring(self.cluster.gluster("volume", "status", self.name, "--xml"))
+        up = {node.findtext("path"): node for node in status.iter("node") if node.findtext("status") == "1"}
         return {brick: int(up[str(brick)].findtext("pid") or 0) for brick in self.bricks if str(brick) in up}
 
 
@@ -99,10 +99,10 @@ class Cluster(Daemon):
         }
         self.volfile.write_text(volume("management", "mgmt/glusterd", options))
         self.run("glusterd", "-p", self.folder / "glusterd.pid")
-        wait_until(self._answers, "glusterd answers")
+        wait_until(self._is_listening, "glusterd to listen")
 
-    def _answers(self) -> bool:
-        """The command `gluster` is not asked before: without an answer it waits for seconds."""
+    def _is_listening(self) -> bool:
+        """Probe the CLI socket directly, because `gluster` waits for seconds if it gets no reply."""
         self.check_alive()
         with socket.socket(socket.AF_UNIX) as probe, suppress(OSError):
             probe.connect(str(self.folder / "cli.sock"))
@@ -110,7 +110,7 @@ class Cluster(Daemon):
         return False
 
     def gluster(self, *words: str | Path) -> str:
-        """What the command of that name says. RuntimeError if it fails."""
+        """Run the `gluster` command, and return its output. Raise RuntimeError if it fails."""
         command = ["gluster", "--mode=script", f"--glusterd-sock={self.folder}/cli.sock", f"--log-file={self.log}.cli"]
         done = subprocess.run([*command, *words], capture_output=True, text=True, timeout=60)
         if done.returncode:
@@ -118,17 +118,17 @@ class Cluster(Daemon):
         return done.stdout
 
     def volume(self, name: str, *kind: str, bricks: int, start: bool = True, **options: str) -> Volume:
-        """A new volume: `cluster.volume("photos", "replica", "3", bricks=3)`. `options` are as for `Volume.set`."""
-        made = Volume(name, self, [self.folder / "bricks" / f"{name}{number}" for number in range(bricks)])
-        self.gluster("volume", "create", name, *kind, *(f"{self.host}:{brick}" for brick in made.bricks), "force")
+        """Create a volume: `cluster.volume("photos", "replica", "3", bricks=3)`. See `Volume.set` for `options`."""
+        created = Volume(name, self, [self.folder / "bricks" / f"{name}{number}" for number in range(bricks)])
+        self.gluster("volume", "create", name, *kind, *(f"{self.host}:{brick}" for brick in created.bricks), "force")
         if options:
-            made.set(**options)
+            created.set(**options)
         if start:
-            made.start()
-        return made
+            created.start()
+        return created
 
     def stop(self) -> None:
-        """glusterd first, so that it starts nothing again; then what it has started."""
+        """Stop glusterd first, so that it restarts nothing, and then the processes that it started."""
         super().stop()
         pids = self.started_pids()
         for pid in pids:
@@ -142,7 +142,7 @@ class Cluster(Daemon):
             log.unlink()
 
     def started_pids(self) -> list[int]:
-        """The programs that ask this glusterd for their specs. No other one has its address."""
+        """Return the processes that fetch their volfiles from this glusterd, whose address is unique."""
         found = []
         for process in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
@@ -153,14 +153,14 @@ class Cluster(Daemon):
 
 
 def lives(pid: int) -> bool:
-    """False for a zombie, too."""
+    """Return whether a process exists and is not a zombie."""
     with suppress(OSError):
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     return False
 
 
 def free_address() -> str:
-    """A loopback address on which nothing uses glusterd's port: its bricks find it at no other."""
+    """Return a loopback address on which glusterd's port is free. Bricks expect the default port."""
     for _ in range(100):
         host = f"127.{random.randint(64, 127)}.{random.randint(1, 254)}.{random.randint(1, 254)}"
         with socket.socket() as probe, suppress(OSError):
@@ -171,7 +171,7 @@ def free_address() -> str:
 
 @contextmanager
 def running_cluster(folder: Path) -> Iterator[Cluster]:
-    """Missing where it cannot run."""
+    """Start a cluster, or raise `Missing` if it cannot run here."""
     require_gluster(folder)
     for program in ("glusterd", "gluster"):
         if shutil.which(program) is None:

@@ -1,7 +1,7 @@
-"""Histories of failures, to be played by any client of a mirror.
+"""Failure histories that either client of a mirror can run.
 
-Each tells in its docstring what happens. Every operation has a directory of its own, so that each object shows what one
-operation has left behind.
+The docstring of each history is published in the manual. Every operation has its own directory, so that the changelog
+of an object shows the effect of one operation.
 """
 
 import os
@@ -18,8 +18,7 @@ from tests.support.waiting import wait_until
 
 @attrs.frozen
 class Operation:
-    """What is done in a directory of its own, what must be there before, and what is done there when the same happens
-    once more."""
+    """An operation: its setup (`before`), its `steps`, and the steps of a second pass (`again`)."""
 
     name: str
     before: Sequence[Step]
@@ -28,7 +27,7 @@ class Operation:
 
     @property
     def single(self) -> bool:
-        """Does one change follow from no other?"""
+        """Whether the operation makes exactly one change."""
         return sum(step[0] not in ("open", "close") for step in self.steps) == 1
 
     @property
@@ -41,7 +40,7 @@ DIRECTORY: list[Step] = [("mkdir", "d")]
 OPENED: Step = ("open", "f", 1)
 CLOSED: Step = ("close", 1)
 WHILE_OPEN_SECONDS = 30
-"""For so long a file that is open keeps its lock and its mark."""
+"""How long an open file keeps its eager lock and dirty flag."""
 
 OPERATIONS = [
     Operation("write", FILE, [OPENED, ("write", 1, "new", 0), CLOSED], [OPENED, ("write", 1, "newer", 0), CLOSED]),
@@ -87,7 +86,7 @@ REPEATED = [operation for operation in OPERATIONS if operation.again]
 
 
 def prepare(play: Play, operations: Sequence[Operation] = OPERATIONS) -> None:
-    """All is well: what the operations need is made, and every mark is taken back."""
+    """Run the setup of each operation on a healthy mirror, and wait for all post-ops."""
     play.client()
     play.do("", ("mkdir", ""))
     for operation in operations:
@@ -101,7 +100,7 @@ def operate(play: Play, operations: Sequence[Operation] = OPERATIONS) -> None:
         play.do(operation.name, *operation.steps)
 
 
-# --- copies that are away --------------------------------------------------------------------------------------------
+# --- offline replicas ------------------------------------------------------------------------------------------------
 
 
 def all_well(play: Play) -> None:
@@ -210,7 +209,7 @@ def one_of_three_away_one_refuses(play: Play) -> None:
     operate(play, SINGLE)
 
 
-# --- in the midst of a change ----------------------------------------------------------------------------------------
+# --- interrupted changes ---------------------------------------------------------------------------------------------
 
 
 def brick_killed_in_the_midst(play: Play) -> None:
@@ -231,9 +230,9 @@ def brick_and_client_killed_in_the_midst(play: Play) -> None:
 
 
 def begin_all(play: Play) -> list[int]:
-    """Each single change, until the first brick has done it; the second is late. Gives the files that are open."""
+    """Start every single change, and wait until only the first brick has applied it. Return the open files."""
     play.turn(1, "late")
-    before = {operation.name: seen(play.on(0, operation.name)) for operation in SINGLE}
+    before = {operation.name: snapshot(play.on(0, operation.name)) for operation in SINGLE}
     files = []
     for number, operation in enumerate(SINGLE):
         for step in operation.steps:
@@ -243,7 +242,7 @@ def begin_all(play: Play) -> list[int]:
             elif step != CLOSED:
                 play.begin(operation.name, *(number if word == 1 else word for word in step))
     wait_until(
-        lambda: all(seen(play.on(0, name)) != was for name, was in before.items()), "the first brick has done all"
+        lambda: all(snapshot(play.on(0, name)) != was for name, was in before.items()), "all changes on the first brick"
     )
     return files
 
@@ -255,7 +254,7 @@ def open_files_lose_a_copy(play: Play) -> None:
     play.sees()
     for number, name in enumerate(names):
         play.do(name, *WHILE_OPEN[name](number), ("close", number))
-    play.settle(WHILE_OPEN_SECONDS if play.kind == "theirs" else 0)  # it may keep the mark of a closed file
+    play.settle(WHILE_OPEN_SECONDS if play.kind == "theirs" else 0)  # GlusterFS may delay a post-op past close
 
 
 def client_killed_after_writes(play: Play) -> None:
@@ -290,11 +289,11 @@ def open_and_write(play: Play) -> list[str]:
     return list(WHILE_OPEN)
 
 
-def seen(folder: Path) -> list[tuple[object, ...]]:
-    """What a change would change."""
+def snapshot(folder: Path) -> list[tuple[object, ...]]:
+    """Return everything below a directory that an operation can change."""
     found: list[tuple[object, ...]] = []
     for path in paths(folder):
-        with suppress(FileNotFoundError):  # the change has taken the name away since it was listed
+        with suppress(FileNotFoundError):  # removed since the listing
             st = path.lstat()
             xattrs = [name for name in os.listxattr(path, follow_symlinks=False) if name.startswith("user.")]
             contents = path.read_bytes() if path.is_file() else b""
@@ -302,18 +301,18 @@ def seen(folder: Path) -> list[tuple[object, ...]]:
     return found
 
 
-# --- all of them -----------------------------------------------------------------------------------------------------
+# --- the table -------------------------------------------------------------------------------------------------------
 
 
 @attrs.frozen
 class History:
-    """`troubled` tells which bricks it takes: ours, which can be told to make trouble, or real ones."""
+    """A history and its mirror. With `faulty`, the bricks are volgraph's and inject faults; otherwise GlusterFS's."""
 
     play: Callable[[Play], None]
     copies: int = 2
     troubled: bool = False
     optimistic: Sequence[bool] = (False,)
-    """With which settings of `optimistic-change-log` it is played."""
+    """The values of `optimistic-change-log` to test."""
 
     @property
     def name(self) -> str:

@@ -1,7 +1,6 @@
-"""A mirror of bricks that can be taken away, and be told to make trouble; and a client that works on it.
+"""A mirror of bricks that can be killed or inject faults, and a driver for its clients.
 
-One mirror serves many plays, one after the other, each in a directory of its own: nothing that a play does shows in the
-changelogs of another.
+Many histories share one mirror. Each uses its own directory, so that their changelogs are independent.
 """
 
 import os
@@ -21,12 +20,12 @@ from tests.support.gluster.volfiles import Option, replicate_volfile
 from tests.support.waiting import HANG_SECONDS, wait_until
 
 Step = tuple[Word, ...]
-"""A verb of a client, and its words. Paths are relative to the directory of the operation that it belongs to."""
+"""A client command and its arguments. Paths are relative to the operation's directory."""
 
 QUIET_SECONDS = 1.2
 
 PATHS = {"rename": 2, "link": 2, "write": 0, "close": 0, "fsync": 0, "ftruncate": 0, "fallocate": 0}
-"""How many words of a step are paths, where that is not one."""
+"""The number of path arguments of each command that does not have exactly one."""
 
 
 @attrs.define(eq=False)
@@ -39,7 +38,7 @@ class Mirror:
         return [brick.directory for brick in self.bricks]
 
     def mend(self) -> None:
-        """All bricks run, and none makes trouble."""
+        """Disable all faults, and restart the stopped bricks."""
         for brick in self.bricks:
             if isinstance(brick, TroubledBrick):
                 brick.turn()
@@ -49,7 +48,7 @@ class Mirror:
 
 @contextmanager
 def running_mirror(folder: Path, copies: int, *, troubled: bool) -> Iterator[Mirror]:
-    """`troubled`: its bricks are ours, which can be told to make trouble; otherwise real ones."""
+    """Start a mirror of GlusterFS bricks or, with `faulty`, of volgraph bricks that can inject faults."""
     folder.mkdir()
     names = [f"b{number}" for number in range(copies)]
     with Gluster(folder) as gluster, ExitStack() as running:
@@ -64,7 +63,7 @@ def running_mirror(folder: Path, copies: int, *, troubled: bool) -> Iterator[Mir
 
 @attrs.define(eq=False)
 class Play:
-    """One client's work in the directory `/<top>` of a mirror."""
+    """Runs one history in the directory `/<top>` of a mirror."""
 
     kind: Kind
     mirror: Mirror
@@ -81,8 +80,10 @@ class Play:
     # --- the client --------------------------------------------------------------------------------------------------
 
     def client(self) -> None:
-        """A new one, which reaches all bricks that run. One of ours marks directories as those of GlusterFS do, unless
-        `options` say otherwise: the daemon of GlusterFS does not know our own mark."""
+        """Start a new client, and wait until it reaches all running bricks.
+
+        Eager entry locks are off unless `options` enable them, because glustershd does not know their dirty flag.
+        """
         self.leave()
         volfile = self.mirror.folder / "client.vol"
         options = {"eager-entry-lock": "off", **self.options} if self.kind == "ours" else self.options
@@ -92,7 +93,7 @@ class Play:
         self.sees()
 
     def leave(self) -> None:
-        """The client ends, once it has taken its marks back."""
+        """Stop the client cleanly."""
         self._session = None
         self._running.close()
 
@@ -107,83 +108,85 @@ class Play:
         self._client.kill()
         self.leave()
 
-    def do(self, place: str, *steps: Step) -> None:
-        """In the directory of that name."""
+    def do(self, subdirectory: str, *steps: Step) -> None:
+        """Run steps in a subdirectory, and record their results."""
         for step in steps:
-            self.answers.append(((place, *step), self._client.do(*self._placed(place, step))))
+            self.answers.append(
+                ((subdirectory, *step), self._client.do(*self._with_absolute_paths(subdirectory, step)))
+            )
 
-    def begin(self, place: str, *step: Word) -> None:
-        """Without waiting for the answer."""
-        self._client.begin(*self._placed(place, step))
+    def begin(self, subdirectory: str, *step: Word) -> None:
+        """Start a step without waiting for its result."""
+        self._client.begin(*self._with_absolute_paths(subdirectory, step))
 
     def ended(self) -> None:
-        """All that was begun has ended."""
-        self.answers.append((("all that was begun",), self._client.do("ended")))
+        """Wait for all steps that `begin` has started."""
+        self.answers.append((("background steps",), self._client.do("ended")))
 
     @property
     def _client(self) -> Session:
         assert self._session is not None
         return self._session
 
-    def _placed(self, place: str, step: Step) -> Step:
+    def _with_absolute_paths(self, subdirectory: str, step: Step) -> Step:
         verb, *words = step
-        folder = f"/{self.top}/{place}".rstrip("/")
+        folder = f"/{self.top}/{subdirectory}".rstrip("/")
         if verb == "symlink":
             return verb, words[0], f"{folder}/{words[1]}"
         paths = PATHS.get(str(verb), 1)
         return verb, *(f"{folder}/{word}".rstrip("/") for word in words[:paths]), *words[paths:]
 
     def sees(self) -> None:
-        """Wait until exactly the bricks that run take part."""
+        """Wait until the client uses exactly the running bricks."""
         running = [number for number, brick in enumerate(self.mirror.bricks) if brick.process is not None]
         self._client.sees(running)
 
     # --- the bricks --------------------------------------------------------------------------------------------------
 
     def lose(self, number: int) -> None:
-        """This brick is killed, and the client has heard of it. Nothing was under way."""
+        """Kill a brick while no change is in flight, and wait until the client notices."""
         self.settle()
         self.mirror.bricks[number].kill()
         self.sees()
 
     def kill(self, number: int) -> None:
-        """At once, whatever is under way."""
+        """Kill a brick immediately, even if changes are in flight."""
         self.mirror.bricks[number].kill()
 
     def back(self, number: int) -> None:
-        """It is there again, as it was; with a new client, as one that waits reconnects in its own time."""
+        """Restart a brick. The client is restarted as well, to avoid its reconnect delay."""
         self.finish()
         self.mirror.bricks[number].start()
         self.client()
 
-    def turn(self, number: int, *troubles: str) -> None:
-        """This brick makes these kinds of trouble from now on, and no others."""
+    def turn(self, number: int, *faults: str) -> None:
+        """Enable exactly these faults on a brick."""
         brick = self.mirror.bricks[number]
         assert isinstance(brick, TroubledBrick)
-        brick.turn(*troubles)
+        brick.turn(*faults)
 
     def settle(self, longer: float = 0) -> None:
-        """A client may answer before it has taken its last marks back. `longer`: seconds more than usual."""
-        wait_until(lambda: self._dirty() <= self._dirty_before, "nothing is under way", HANG_SECONDS + longer)
+        """Wait for the post-ops, which may follow the replies. `longer` extends the timeout, in seconds."""
+        wait_until(lambda: self._dirty() <= self._dirty_before, "all post-ops", HANG_SECONDS + longer)
 
     def quiet(self) -> None:
-        """As settle, where some marks are to stay."""
+        """Wait until the changelogs stop changing. Unlike `settle`, this allows dirty flags to remain."""
         seen: list[list[Left]] = [[], left_on(self.mirror.directories, self.top)]
 
         def unchanged() -> bool:
-            time.sleep(QUIET_SECONDS)  # other programs give us no event
+            time.sleep(QUIET_SECONDS)  # there is no event to wait for
             seen[:] = [seen[1], left_on(self.mirror.directories, self.top)]
             return seen[0] == seen[1]
 
-        wait_until(unchanged, "the marks are as they stay")
+        wait_until(unchanged, "stable changelogs")
 
     def _dirty(self) -> set[str]:
-        """On the bricks that run: a killed one keeps its marks."""
+        """Return the dirty index entries of the running bricks. Those of a killed brick are never cleared."""
         running = zip(self.mirror.bricks, self.mirror.directories, strict=True)
         indices = [directory / ".glusterfs/indices/dirty" for brick, directory in running if brick.process is not None]
         names = [name for index in indices if index.is_dir() for name in os.listdir(index)]
         return {name for name in names if not name.startswith("dirty-")}
 
-    def on(self, number: int, place: str) -> Path:
-        """What a brick has at that place."""
-        return self.mirror.directories[number] / self.top / place
+    def on(self, number: int, subdirectory: str) -> Path:
+        """Return the path of a subdirectory on one brick."""
+        return self.mirror.directories[number] / self.top / subdirectory

@@ -1,6 +1,6 @@
-"""A mirror of two directories, mounted by `volgraph mount`, and a plain directory beside it.
+"""Mount a mirror with `volgraph mount`, beside a plain directory for comparison.
 
-No test hangs on a mount that does not answer: after `PATIENCE` seconds of one test, every call that waits for it fails.
+A watchdog aborts the mount when a test has run for `TIMEOUT_SECONDS`, so that no test can hang on it.
 """
 
 import ctypes
@@ -29,7 +29,7 @@ VOLGRAPH = (sys.executable, "-m", "volgraph")
 
 
 def bricks(names: str) -> str:
-    """A volume for each letter, over the directory of that name."""
+    """Return the spec of one posix brick per letter, on the directory of that name."""
     return "".join(volume(name, "storage/posix", {"directory": f"{{folder}}/{name}"}) for name in names)
 
 
@@ -63,13 +63,13 @@ class Mounted:
     folder: Path
     process: subprocess.Popen[str]
     steps: int = 0
-    """A test that runs many others counts them here. Each has `PATIENCE` seconds of its own."""
+    """A test with many subtests increments this to restart the watchdog's timer."""
     aborted_in: str = ""
     """The test that took too long."""
 
     @property
     def path(self) -> Path:
-        """Without the mount this is a plain directory, in which later tests would pass."""
+        """The mount point. After an abort it is a plain directory, in which later tests would wrongly pass."""
         assert not self.aborted_in, f"the mount was aborted in {self.aborted_in}"
         return self.folder / "mnt"
 
@@ -98,7 +98,7 @@ class Mounted:
         wait_until(lambda: self.log.count(message) > before, f"the mount to log '{message}'")
 
     def end(self) -> int:
-        """As Ctrl-C does."""
+        """Send SIGINT, and return the exit status."""
         self.process.send_signal(signal.SIGINT)
         return self.process.wait(PATIENCE)
 
@@ -111,7 +111,7 @@ def prepared(folder: Path, spec: str = MIRROR) -> Path:
 
 
 def open_to_all(folder: Path) -> Path:
-    """pytest makes its folders for one user only."""
+    """Let other users reach a directory, which pytest creates as private."""
     for path in (folder, *folder.parents):
         if "pytest" in str(path):
             path.chmod(0o755)
@@ -120,15 +120,15 @@ def open_to_all(folder: Path) -> Path:
 
 @contextmanager
 def served(folder: Path, names: str, changed: Callable[[str], str] = str) -> Iterator[str]:
-    """`volgraph serve` with a brick for each letter. The text is that of a client for each, under the same names."""
+    """Run `volgraph serve` with one brick per letter. Yield the spec of their clients, which have the same names."""
     allowed = {f"auth.addr.{name}.allow": "127.0.0.1" for name in names}
     spec = changed(bricks(names)) + volume("server", "protocol/server", {"listen-port": 0, **allowed}, *names)
     (prepared(folder) / "served.vol").write_text(spec.format(folder=folder))
     server = subprocess.Popen([*VOLGRAPH, "serve", str(folder / "served.vol")], stdout=subprocess.PIPE, text=True)
     try:
         assert server.stdout is not None
-        at = {"remote-host": "127.0.0.1", "remote-port": re.findall(r":(\d+)", server.stdout.readline())[0]}
-        yield "".join(volume(name, "protocol/client", {**at, "remote-subvolume": name}) for name in names)
+        address = {"remote-host": "127.0.0.1", "remote-port": re.findall(r":(\d+)", server.stdout.readline())[0]}
+        yield "".join(volume(name, "protocol/client", {**address, "remote-subvolume": name}) for name in names)
     finally:
         server.terminate()
         server.communicate(timeout=PATIENCE)
@@ -141,15 +141,15 @@ def mounted(folder: Path, *options: str, spec: str = MIRROR) -> Iterator[Mounted
     command = [*VOLGRAPH, "mount", *options, str(folder / "mirror.vol"), str(folder / "mnt")]
     with open(folder / "log", "w") as log:
         process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
-    mount, over = Mounted(folder, process), threading.Event()
-    watchdog = threading.Thread(target=abort_when_late, args=[mount, over])
+    mount, finished = Mounted(folder, process), threading.Event()
+    watchdog = threading.Thread(target=abort_when_late, args=[mount, finished])
     try:
         assert process.stdout is not None
         assert "is mounted" in process.stdout.readline(), (folder / "log").read_text()
         watchdog.start()
         yield mount
     finally:
-        over.set()
+        finished.set()
         if process.poll() is None:
             process.terminate()
             try:
@@ -163,35 +163,41 @@ def mounted(folder: Path, *options: str, spec: str = MIRROR) -> Iterator[Mounted
 
 @contextmanager
 def stack_mounted(stack: str, folder: Path, *options: str) -> Iterator[Mounted]:
-    """One of `STACKS`. In each the directories a and b are replicas of one mirror."""
-    with ExitStack() as later:
-        spec = _often_checked(UNIFY if stack == "a unify of mirrors" else MIRROR)
+    """Mount one of `STACKS`. In each, the directories a and b are replicas of one mirror."""
+    with ExitStack() as exits:
+        spec = _with_fast_health_check(UNIFY if stack == "a unify of mirrors" else MIRROR)
         if stack == "a disk and a server":
-            spec = bricks("a") + later.enter_context(served(folder, "b", _often_checked)) + afr_volume("mirror", "ab")
+            spec = (
+                bricks("a")
+                + exits.enter_context(served(folder, "b", _with_fast_health_check))
+                + afr_volume("mirror", "ab")
+            )
         elif stack == "strict disks":
-            spec = _often_checked(bricks("abc")) + volume("mirror", "cluster/afr", {"strict-writes": "on"}, *"abc")
+            spec = _with_fast_health_check(bricks("abc")) + volume(
+                "mirror", "cluster/afr", {"strict-writes": "on"}, *"abc"
+            )
         elif stack == "strict servers":
-            spec = later.enter_context(served(folder, "abc", _often_checked))
+            spec = exits.enter_context(served(folder, "abc", _with_fast_health_check))
             spec += volume("mirror", "cluster/afr", {"strict-writes": "on", "strict-reads": "on"}, *"abc")
-        yield later.enter_context(mounted(folder, *options, spec=spec))
+        yield exits.enter_context(mounted(folder, *options, spec=spec))
 
 
-def _often_checked(spec: str) -> str:
-    """A brick notices at once that its directory is gone."""
+def _with_fast_health_check(spec: str) -> str:
+    """Make brick b notice promptly that its directory is gone."""
     return spec.replace("{folder}/b\n", "{folder}/b\n  option health-check-interval 0.2\n")
 
 
 @contextmanager
 def coming_and_going(mount: Mounted, seconds: float = 1.0) -> Iterator[None]:
     """Take the replica b offline and bring it back, at least once. Each state lasts `seconds` after it is noticed."""
-    over = threading.Event()
+    finished = threading.Event()
 
     def cycle() -> None:
         while True:
             for change in (mount.lose_b, mount.restore_b):
-                over.wait(seconds)
+                finished.wait(seconds)
                 change()
-            if over.is_set():
+            if finished.is_set():
                 return
 
     with ThreadPoolExecutor(1) as thread:
@@ -199,14 +205,14 @@ def coming_and_going(mount: Mounted, seconds: float = 1.0) -> Iterator[None]:
         try:
             yield
         finally:
-            over.set()
+            finished.set()
         cycling.result()
 
 
-def abort_when_late(mount: Mounted, over: threading.Event) -> None:
-    """Several tests may share a mount: each has `PATIENCE` seconds of its own."""
+def abort_when_late(mount: Mounted, finished: threading.Event) -> None:
+    """Abort the mount if a test takes too long. Each test that shares the mount gets the full timeout."""
     test, begun = None, time.monotonic()
-    while not over.wait(0.5):
+    while not finished.wait(0.5):
         running = os.environ.get("PYTEST_CURRENT_TEST")
         if (running, mount.steps) != test:
             test, begun = (running, mount.steps), time.monotonic()
@@ -217,12 +223,12 @@ def abort_when_late(mount: Mounted, over: threading.Event) -> None:
 
 
 def abort(directory: Path) -> None:
-    """Take a mount away. Programs that wait for it get an error."""
+    """Force an unmount. Blocked calls fail."""
     ctypes.CDLL(None).umount2(os.fsencode(directory), 3)
 
 
 def failed(call: Callable[..., object], *args: object) -> int:
-    """The errno that a call fails with, or 0."""
+    """Return the errno of a call, or 0 if it succeeds."""
     try:
         call(*args)
     except OSError as error:
@@ -238,13 +244,13 @@ def wait_for_lock_request(pid: int, directory: Path) -> None:
 
 
 def python(program: str, *words: str | Path | int) -> subprocess.CompletedProcess[str]:
-    """Run a program of Python in a process of its own."""
+    """Run Python source in a new process."""
     command = [sys.executable, "-I", "-c", program, *map(str, words)]
     return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
 
 
 def shell(script: str, *words: Path, user: int, groups: Sequence[int] = ()) -> subprocess.CompletedProcess[str]:
-    """Run a script as another user. `$1` is the first of the words."""
+    """Run a shell script with arguments as another user."""
     command = ["/bin/sh", "-c", script, "sh", *map(str, words)]
-    how = {"user": user, "group": user, "extra_groups": groups}
-    return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, **how)
+    credentials = {"user": user, "group": user, "extra_groups": groups}
+    return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, **credentials)

@@ -1,4 +1,4 @@
-"""A server of ours, as people run it: `volgraph serve` in a process of its own."""
+"""Run `volgraph serve` in a subprocess, for GlusterFS clients and other releases."""
 
 import subprocess
 import sys
@@ -78,7 +78,7 @@ def our_server(
 
 @attrs.define(eq=False)
 class ToldMount(Mount):
-    """A mount that asks a server for its spec."""
+    """A GlusterFS mount that fetches its volfile from a server."""
 
     port: int
 
@@ -95,4 +95,4 @@ class ToldMount(Mount):
                 stderr=output,
                 start_new_session=True,
             )
-        wait_until(self.answers, f"{self.path} is mounted and answers")
+        wait_until(self.answers, f"the mount at {self.path}")

@@ -1,8 +1,8 @@
-"""A real GlusterFS on loopback, in a temporary folder: bricks (`glusterfsd`), FUSE mounts (`glusterfs`)
+"""A real GlusterFS on loopback, in a temporary directory: bricks (`glusterfsd`), FUSE mounts (`glusterfs`)
 and self-heal daemons (`glustershd`).
 
-Its programs run in the foreground (-N), so that their pids are ours to end, each in its own process group. A
-`Gluster` ends all that it started, in reverse, however its test ends:
+Each process runs in the foreground (-N) and in its own process group, so that the test can signal it. On exit, a
+`Gluster` stops all its processes in reverse order:
 
     with Gluster(tmp_path) as gluster:
         bricks = [gluster.brick("b0"), gluster.brick("b1")]
@@ -38,20 +38,20 @@ PROGRAM_SECONDS = 300.0
 
 WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-"""Files of tests run side by side. Each worker has ports of its own, as a killed brick comes back on the same one."""
+"""Each pytest worker has its own ports, because a killed brick restarts on the same one."""
 
 _ports_given: set[int] = set()
 
 
 class Missing(unittest.SkipTest):
-    """A program that cannot run here, and why. Raised in a test it skips it; a benchmark says so and goes on."""
+    """A required program cannot run here. This skips a test; a benchmark reports it and continues."""
 
     def __init__(self, program: str, why: str = "not installed") -> None:
         super().__init__(f"NOT RUN: {program} ({why})")
 
 
 def require_gluster(folder: Path) -> None:
-    """Missing, without the programs, root, or `trusted.*` xattrs in the folder."""
+    """Raise `Missing` unless GlusterFS is installed, the user is root, and `trusted.*` xattrs work."""
     for program in ("glusterfsd", "glusterfs"):
         if shutil.which(program) is None:
             raise Missing(program)
@@ -63,7 +63,7 @@ def require_gluster(folder: Path) -> None:
     except OSError as error:
         if error.errno not in {errno.EPERM, errno.EOPNOTSUPP}:
             raise
-        raise Missing("glusterfsd", "no trusted xattrs in the temporary folder") from None
+        raise Missing("glusterfsd", "no trusted xattrs in the temporary directory") from None
 
 
 def program(*command: str | Path) -> str:
@@ -72,7 +72,7 @@ def program(*command: str | Path) -> str:
 
 
 def require_fuse() -> None:
-    """Missing, where nothing can be mounted."""
+    """Raise `Missing` if `/dev/fuse` cannot be opened."""
     try:
         os.close(os.open("/dev/fuse", os.O_RDWR))
     except OSError as error:
@@ -80,7 +80,7 @@ def require_fuse() -> None:
 
 
 def free_port() -> int:
-    """A loopback port, given once. Outside the ephemeral range, where a probe could connect to itself."""
+    """Return a new loopback port. It is outside the ephemeral range, where a probe could connect to itself."""
     for port in random.sample(range(20000 + WORKER, 30000, WORKERS), 100):
         if port in _ports_given:
             continue
@@ -93,7 +93,7 @@ def free_port() -> int:
 
 @attrs.define(eq=False)
 class Daemon:
-    """One program of GlusterFS. `folder` takes its volfile and its log."""
+    """A GlusterFS process, with its volfile and log in `workdir`."""
 
     name: str
     folder: Path
@@ -113,7 +113,7 @@ class Daemon:
         return self.process.pid
 
     def run(self, *command: str | Path) -> None:
-        """Start the program, in a process group of its own. It need not be ready yet."""
+        """Start the process in its own process group, without waiting until it is ready."""
         assert self.process is None, f"{self.name} is running"
         foreground = [*command, "-N", "-f", self.volfile, "-l", self.log]
         with self.folder.joinpath(f"{self.name}.out").open("ab") as output:
@@ -122,19 +122,19 @@ class Daemon:
             )
 
     def check_alive(self) -> None:
-        """RuntimeError with the end of the log if the program has ended by itself."""
+        """Raise RuntimeError with the tail of the log if the process has exited."""
         assert self.process is not None
         if (status := self.process.poll()) is not None:
             log = self.log.read_text(errors="replace") if self.log.exists() else ""
-            raise RuntimeError(f"{self.name} ended with status {status}:\n" + "\n".join(log.splitlines()[-15:]))
+            raise RuntimeError(f"{self.name} exited with status {status}:\n" + "\n".join(log.splitlines()[-15:]))
 
     def signal(self, number: int) -> None:
-        """To the whole process group; one that is gone already is well."""
+        """Signal the process group, if it still exists."""
         with suppress(ProcessLookupError):
             os.killpg(self.pid, number)
 
     def freeze(self) -> None:
-        """Stop it (SIGSTOP) as a hung machine would, and return once none of its threads runs any more."""
+        """Simulate a hung machine with SIGSTOP, and wait until all threads have stopped."""
         self.signal(signal.SIGSTOP)
         wait_until(lambda: all(state in "TZ" for state in self._thread_states()), f"{self.name} to stop")
 
@@ -147,14 +147,14 @@ class Daemon:
         ]
 
     def kill(self) -> None:
-        """End at once, with nothing flushed or said: a crash. Does nothing to one that does not run."""
+        """Simulate a crash with SIGKILL, if the process is running."""
         if self.process is not None:
             self.signal(signal.SIGKILL)
             self.process.wait(HANG_SECONDS)
             self.process = None
 
     def stop(self) -> None:
-        """End in good order, or by force if that takes too long."""
+        """Send SIGTERM, and SIGKILL after `STOP_SECONDS`."""
         if self.process is not None:
             self.signal(signal.SIGTERM)
             with suppress(subprocess.TimeoutExpired):
@@ -178,7 +178,7 @@ class Brick(Daemon):
         return self.port, str(self.directory)
 
     def start(self) -> None:
-        # features/index starts before storage/posix and needs a folder there.
+        # features/index starts before storage/posix, and needs its directory.
         self.directory.joinpath(".glusterfs/indices").mkdir(parents=True, exist_ok=True)
         self.volfile.write_text(brick_volfile(self.directory, self.port, self.tells_changes, self.transport))
         self.run(
@@ -188,7 +188,7 @@ class Brick(Daemon):
             *("--brick-port", str(self.port)),
             *("--process-name", "brick"),
         )
-        wait_until(self.listens, f"{self.name} listens on port {self.port}")
+        wait_until(self.listens, f"{self.name} to listen on port {self.port}")
 
     def listens(self) -> bool:
         self.check_alive()
@@ -203,9 +203,11 @@ CACHE_OPTIONS: dict[Kept, tuple[str, ...]] = {
     "contents": ("--attribute-timeout=0", "--entry-timeout=0"),
     "all": (),
 }
-"""A mount that finds a new time drops the file's contents in the background, also if another mount made the change. On
-a busy machine the read that found the time may still get the old bytes. So a test that lets the kernel keep contents
-must wait for the new ones."""
+"""Mount options for each level of kernel caching.
+
+A mount that sees a new mtime invalidates the page cache asynchronously, so on a busy machine that read may still return
+old data. A test that caches contents must therefore wait for the new ones.
+"""
 
 
 @attrs.define(eq=False)
@@ -220,10 +222,10 @@ class Mount(Daemon):
         self.path.mkdir(exist_ok=True)
         self.volfile.write_text(self.spec)
         self.run("glusterfs", "--process-name", "fuse", *CACHE_OPTIONS[self.kernel_keeps], self.path)
-        wait_until(self.answers, f"{self.path} is mounted and answers")
+        wait_until(self.answers, f"the mount at {self.path}")
 
     def answers(self) -> bool:
-        """Asked by a process of its own, which can be killed: a mount whose brick hangs would hold us too."""
+        """Return whether the mount responds. The probe is a subprocess, which can be killed if a brick hangs."""
         self.check_alive()
         if not os.path.ismount(self.path):
             return False
@@ -234,7 +236,7 @@ class Mount(Daemon):
         return probe.returncode == 0
 
     def stop(self) -> None:
-        """Unmount first: a client that ends before leaves a dead mount behind."""
+        """Unmount first, because a client that exits earlier leaves a dead mount."""
         try:
             self.unmount()
         finally:
@@ -251,7 +253,7 @@ class Mount(Daemon):
 
 @attrs.define(eq=False)
 class HealDaemon(Daemon):
-    """glustershd: heals what the bricks' indices name, as soon as it reaches them all."""
+    """glustershd, which heals the entries of the bricks' indices once it reaches all bricks."""
 
     spec: str
 
@@ -261,14 +263,14 @@ class HealDaemon(Daemon):
 
 
 def is_mount_point(path: Path) -> bool:
-    """By the kernel's table: a dead mount cannot be asked itself."""
+    """Consult the kernel's mount table, because `stat` fails on a dead mount."""
     escaped = str(path).replace("\\", r"\134").replace(" ", r"\040")
     return any(line.split()[1] == escaped for line in Path("/proc/self/mounts").read_text().splitlines())
 
 
 @attrs.define(eq=False)
 class Gluster:
-    """The real bricks and mounts of one test, below `folder`."""
+    """Owns the GlusterFS processes of one test, whose files are below `workdir`."""
 
     folder: Path
     _owned: ExitStack = attrs.field(factory=ExitStack, init=False)
@@ -289,7 +291,7 @@ class Gluster:
         tells_changes: bool = False,
         transport: Mapping[str, Option] | None = None,
     ) -> Brick:
-        """A running brick over a directory, by default a new one of that name."""
+        """Start a brick on a directory, by default a new one called `name`."""
         brick = Brick(
             name, self.folder, directory or self.folder / name, tells_changes=tells_changes, transport=transport or {}
         )
@@ -298,7 +300,7 @@ class Gluster:
         return brick
 
     def mount(self, name: str, spec: str, kernel_keeps: Kept = "nothing") -> Mount:
-        """A mounted client volfile, its top volume the last one."""
+        """Mount a client volfile. Its last volume is the top."""
         require_fuse()
         mount = Mount(name, self.folder, self.folder / name, spec, kernel_keeps=kernel_keeps)
         self._own(mount)
@@ -306,12 +308,12 @@ class Gluster:
         return mount
 
     def heal_daemon(self, name: str, spec: str) -> HealDaemon:
-        """A running self-heal daemon over a volfile of its own kind."""
+        """Start a self-heal daemon with a `heal_daemon_volfile`."""
         daemon = HealDaemon(name, self.folder, spec)
         self._own(daemon)
         daemon.start()
         return daemon
 
     def _own(self, daemon: Daemon) -> None:
-        """Before it starts: one that fails half-way is ended too."""
+        """Register the cleanup before the start, so that a failed start is cleaned up."""
         self._owned.callback(daemon.stop)

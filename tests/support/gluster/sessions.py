@@ -1,6 +1,6 @@
-"""A client that is told, line by line, what to do: ours or the real one (libgfapi), over one and the same volfile.
+"""A scripted client of a volfile: either volgraph ("ours") or libgfapi ("theirs").
 
-It is a process of its own, so that it can be killed in the midst of anything:
+It runs in a subprocess, so that it can be killed at any point:
 
     with Session.started("ours", volfile, tmp_path / "client.log", directories) as session:
         session.sees([0, 1])
@@ -36,7 +36,7 @@ Word = str | int
 
 @attrs.define(eq=False)
 class Session:
-    """The running client, as its test sees it."""
+    """The test's handle on a client process."""
 
     kind: Kind
     process: "subprocess.Popen[str]"
@@ -44,8 +44,8 @@ class Session:
     @classmethod
     @contextmanager
     def started(cls, kind: Kind, volfile: Path, log: Path, bricks: Sequence[Path]) -> Iterator["Session"]:
-        """`bricks`: the directories of all children, in order."""
-        order = [
+        """Start a client. `bricks` are the directories of all children, in order."""
+        command = [
             sys.executable,
             "-m",
             "tests.support.gluster.sessions",
@@ -54,9 +54,9 @@ class Session:
             str(log),
             *map(str, bricks),
         ]
-        with log.with_suffix(".out").open("ab") as said:
+        with log.with_suffix(".out").open("ab") as stderr:
             process = subprocess.Popen(
-                order, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=said, text=True
+                command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, text=True
             )
         session = cls(kind, process)
         try:
@@ -64,39 +64,39 @@ class Session:
         finally:
             session.end()
 
-    def do(self, *order: Word) -> str:
-        """A verb and its words; what came of it: `ok`, or the name of an errno."""
-        self._say(*order)
-        return self._answer()
+    def do(self, *command: Word) -> str:
+        """Run a command. Return `ok`, or the name of an errno."""
+        self._send(*command)
+        return self._receive()
 
-    def begin(self, *order: Word) -> None:
-        """The same beside whatever comes after it; `do("ended")` waits for all that was begun."""
-        self._say("begin", *order)
+    def begin(self, *command: Word) -> None:
+        """Start a command in the background. `do("ended")` waits for all such commands."""
+        self._send("begin", *command)
 
-    def _say(self, *order: Word) -> None:
+    def _send(self, *command: Word) -> None:
         assert self.process.stdin is not None
-        self.process.stdin.write(json.dumps(order) + "\n")
+        self.process.stdin.write(json.dumps(command) + "\n")
         self.process.stdin.flush()
 
-    def _answer(self) -> str:
+    def _receive(self) -> str:
         assert self.process.stdout is not None
         ready, _, _ = select.select([self.process.stdout], [], [], 2 * HANG_SECONDS)
         line = self.process.stdout.readline().strip() if ready else ""
         if not line:
-            raise RuntimeError(f"{self.kind}: no answer")
+            raise RuntimeError(f"{self.kind}: no reply")
         return line
 
     def sees(self, children: Sequence[int]) -> None:
-        """Wait until exactly these children take part."""
-        answer = self.do("sees", *children)
-        assert answer == "ok", answer
+        """Wait until the client uses exactly these children."""
+        reply = self.do("sees", *children)
+        assert reply == "ok", reply
 
     def kill(self) -> None:
         self.process.kill()
         self.end()
 
     def end(self) -> None:
-        """It leaves when its input ends, with its files closed or not."""
+        """Close the client's stdin, which makes it exit even if it has open files."""
         assert self.process.stdin is not None
         assert self.process.stdout is not None
         self.process.stdin.close()
@@ -111,28 +111,30 @@ class Session:
 # --- in the process --------------------------------------------------------------------------------------------------
 
 Verbs = Mapping[str, Callable[..., object]]
-"""What a client can be told. `up` gives the children that take part. Files that are open have numbers, given by who
-opens them; what is said of one that is not open is a KeyError."""
+"""The commands of a client. `up` returns the active children.
+
+The caller numbers the files that it opens. An unknown number raises KeyError.
+"""
 
 
 def serve(verbs: Verbs) -> None:
-    """Do what the lines say, until they end."""
-    begun: list[Future[str]] = []
+    """Execute commands from stdin until EOF."""
+    background: list[Future[str]] = []
     with ThreadPoolExecutor(THREADS) as threads:
         for line in sys.stdin:
             verb, *words = json.loads(line)
             if verb == "begin":
-                begun.append(threads.submit(done, verbs, *words))
+                background.append(threads.submit(execute, verbs, *words))
             elif verb == "ended":
-                print(" ".join(sorted({each.result() for each in begun})), flush=True)
+                print(" ".join(sorted({each.result() for each in background})), flush=True)
             else:
-                print(done(verbs, verb, *words), flush=True)
+                print(execute(verbs, verb, *words), flush=True)
 
 
-def done(verbs: Verbs, verb: str, *words: Word) -> str:
+def execute(verbs: Verbs, verb: str, *words: Word) -> str:
     try:
         if verb == "sees":
-            wait_to_see(verbs, list(words))
+            poll_children(verbs, list(words))
         else:
             verbs[verb](*words)
     except OSError as error:
@@ -142,15 +144,15 @@ def done(verbs: Verbs, verb: str, *words: Word) -> str:
     return "ok"
 
 
-def wait_to_see(verbs: Verbs, children: list[Word]) -> None:
+def poll_children(verbs: Verbs, children: list[Word]) -> None:
     deadline = time.monotonic() + HANG_SECONDS
-    while (up := seen(verbs)) != children:
+    while (up := active_children(verbs)) != children:
         if time.monotonic() > deadline:
-            raise TimeoutError(errno.ETIMEDOUT, f"{up} take part, and not {children}")
+            raise TimeoutError(errno.ETIMEDOUT, f"the active children are {up}, expected {children}")
         time.sleep(0.01)
 
 
-def seen(verbs: Verbs) -> object:
+def active_children(verbs: Verbs) -> object:
     try:
         return verbs["up"]()
     except OSError as error:

@@ -1,9 +1,9 @@
-"""A tree with one of everything that a file system can hold: filling it, changing it, and telling all that is in it.
+"""Create, change and snapshot a tree that has every kind of file system object.
 
-On a mount this runs in a process of its own, which can be timed out:
+On a mount these functions run in a child process, which can time out:
 
     in_child(fill, mount.path)
-    assert in_child(seen, mount.path) == seen(plain)
+    assert in_child(local_snapshot, mount.path) == local_snapshot(plain)
 """
 
 import hashlib
@@ -21,11 +21,11 @@ from tests.support.paths import ROOT
 
 LONG = "n" * 255
 DEEP = 60
-"""Levels: the kernel alone follows 40 symlinks, as which the handles of directories stand for each other."""
+"""More levels than the 40 symlinks that the kernel follows, since a directory's handle links to its parent's."""
 ODD_NAMES = ("a\nb", os.fsdecode(b"\xff\xfe\x80"), "-rf", " ", "\u00fc\u4e2d", "back\\slash", LONG)
 SPARSE_BYTES = 8 << 20
 ATIME = 2 * 10**18
-"""In 2033: reading a file moves no atime that lies ahead."""
+"""In 2033, because reading a file does not update an atime in the future."""
 MTIME = 10**18 + 123_456_789
 
 Tree = dict[str, dict[str, Any]]
@@ -43,7 +43,7 @@ def fill(root: Path) -> None:
 
 
 def fill_a_little(root: Path) -> None:
-    """The same without deep directories: a mount that caches nothing takes long for these."""
+    """Like `fill`, without the deep directories, which are slow on an uncached mount."""
     files(root)
     special_files(root)
     attributes(root)
@@ -123,7 +123,7 @@ def attributes(root: Path) -> None:
 
 
 def set_times(root: Path) -> None:
-    """The same whenever it was filled: an mtime of its own to the nanosecond for each object."""
+    """Give each inode a distinct, reproducible mtime with nanosecond precision."""
     inodes: dict[int, int] = {}
     with closing(Local(root)) as tree:
         for number, path in enumerate(sorted(all_paths(tree))):
@@ -132,7 +132,7 @@ def set_times(root: Path) -> None:
 
 
 def change(root: Path) -> None:
-    """What changes names of files that have several, and of directories that hold something."""
+    """Change hard links, non-empty directories, contents and a mode."""
     os.rename(root / "linked", root / "d" / "linked again")
     os.unlink(root / "d/e/third")
     os.link(root / "plain", root / "odd" / "plain too")
@@ -148,7 +148,7 @@ def change(root: Path) -> None:
 
 
 def hold_and_remove(root: Path) -> None:
-    """Remove a file that is open, and say so; keep it open until the input ends."""
+    """Unlink an open file, print `held`, and keep the file open until stdin closes."""
     with (root / "held").open("wb") as file:
         file.write(b"nobody else can see this")
         os.unlink(root / "held")
@@ -156,11 +156,11 @@ def hold_and_remove(root: Path) -> None:
         sys.stdin.read()
 
 
-# --- telling ---------------------------------------------------------------------------------------------------------
+# --- snapshots -------------------------------------------------------------------------------------------------------
 
 
 class Reading(Protocol):
-    """What telling takes. Paths are relative, with "" for the root."""
+    """The calls that a snapshot needs. Paths are relative, with "" for the root."""
 
     def listdir(self, path: str) -> list[str]: ...
     def lstat(self, path: str) -> os.stat_result: ...
@@ -170,14 +170,14 @@ class Reading(Protocol):
 
 
 class Local:
-    """A local folder. Directories are kept open: on a mount without caches a long path is one round trip a level."""
+    """Reads a local tree. Directories stay open, because an uncached mount needs a round trip per component."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
         self._open: dict[str, int] = {}
 
     def at(self, path: str) -> str:
-        """The last name below its open directory."""
+        """Return a path that reaches the entry through its open parent directory."""
         if not path:
             return str(self.root)
         folder, _, name = path.rpartition("/")
@@ -212,7 +212,7 @@ def seen(root: Path) -> Tree:
 
 
 def all_paths(tree: Reading) -> Iterator[str]:
-    """Each before what is in it; of a brick's root not its own folder."""
+    """Yield all paths, parents first, except for a brick's `.glusterfs`."""
     todo = [""]
     while todo:
         path = todo.pop()
@@ -222,39 +222,39 @@ def all_paths(tree: Reading) -> Iterator[str]:
 
 
 def told(tree: Reading) -> Tree:
-    """All of it; but no ctime, which nobody can set, and no link counts of directories."""
-    return {path: _told(tree, path) for path in all_paths(tree)}
+    """Describe every object by path. Omit ctimes, which cannot be set, and the link counts of directories."""
+    return {path: _describe(tree, path) for path in all_paths(tree)}
 
 
-def _told(tree: Reading, path: str) -> dict[str, Any]:
+def _describe(tree: Reading, path: str) -> dict[str, Any]:
     st = tree.lstat(path)
-    about: dict[str, Any] = {"uid": st.st_uid, "gid": st.st_gid, "mode": f"{st.st_mode:o}"}
-    about["mtime"], about["atime"] = st.st_mtime_ns, st.st_atime_ns
-    about["xattrs"] = {key: value.hex() for key, value in tree.xattrs(path).items() if key.startswith("user.")}
+    fields: dict[str, Any] = {"uid": st.st_uid, "gid": st.st_gid, "mode": f"{st.st_mode:o}"}
+    fields["mtime"], fields["atime"] = st.st_mtime_ns, st.st_atime_ns
+    fields["xattrs"] = {key: value.hex() for key, value in tree.xattrs(path).items() if key.startswith("user.")}
     if not stat.S_ISDIR(st.st_mode):
-        about["nlink"] = st.st_nlink
+        fields["nlink"] = st.st_nlink
     if stat.S_ISREG(st.st_mode):
-        about["size"], about["contents"] = st.st_size, hashlib.sha256(tree.read(path)).hexdigest()
-        about["holes"] = st.st_blocks * 512 < st.st_size // 2
+        fields["size"], fields["contents"] = st.st_size, hashlib.sha256(tree.read(path)).hexdigest()
+        fields["holes"] = st.st_blocks * 512 < st.st_size // 2
     elif stat.S_ISLNK(st.st_mode):
-        about["target"] = tree.readlink(path)
+        fields["target"] = tree.readlink(path)
     elif stat.S_ISCHR(st.st_mode) or stat.S_ISBLK(st.st_mode):
-        about["device"] = st.st_rdev
-    return about
+        fields["device"] = st.st_rdev
+    return fields
 
 
 def all_times(root: Path) -> dict[str, list[int]]:
-    """ctime, mtime and atime of each object."""
+    """Return the ctime, mtime and atime of each object."""
     with closing(Local(root)) as tree:
         stats = {path: tree.lstat(path) for path in all_paths(tree)}
     return {path: [st.st_ctime_ns, st.st_mtime_ns, st.st_atime_ns] for path, st in stats.items()}
 
 
-# --- in a process of its own -----------------------------------------------------------------------------------------
+# --- child processes -------------------------------------------------------------------------------------------------
 
 
 def in_child(work: Callable[[Path], Any], root: Path) -> Any:
-    """What `work` returns (JSON says it), five minutes at most."""
+    """Return the JSON-serializable result of `work(root)`, run in a child process for at most five minutes."""
     child = subprocess.run(child_command(work, root), cwd=ROOT, capture_output=True, text=True, timeout=300)
     if child.returncode:
         raise RuntimeError(f"{work.__name__} {root}: {child.stderr}")
@@ -267,6 +267,6 @@ def child_command(work: Callable[[Path], Any], root: Path) -> list[str]:
 
 if __name__ == "__main__":
     os.umask(0o022)
-    answer = globals()[sys.argv[1]](Path(sys.argv[2]))
+    result = globals()[sys.argv[1]](Path(sys.argv[2]))
     if sys.argv[1] != hold_and_remove.__name__:
-        print(json.dumps(answer))
+        print(json.dumps(result))

@@ -1,4 +1,4 @@
-"""Bricks of ours that make trouble while they are told to: changes refused, cut short, or done too late."""
+"""Served volgraph bricks that inject errors, short writes or delays on demand."""
 
 from pathlib import Path
 
@@ -11,18 +11,18 @@ CHANGES = (
     *("writev", "truncate", "ftruncate", "fallocate", "setattr", "fsetattr", "setxattr", "removexattr", "create"),
     *("mknod", "mkdir", "symlink", "link", "unlink", "rmdir", "rename"),
 )
-"""The fops that change something; what replication itself writes down is none of them."""
+"""The modifying fops, without those that update the changelog."""
 
 REFUSALS = ("ENOSPC", "EIO")
 SHORT = "short-write"
 LATE = "late"
 LATE_MICROSECONDS = 3_600_000_000
-"""Whoever is late is killed before."""
+"""Long enough that the test kills the brick first."""
 
 
 @attrs.define(eq=False)
 class TroubledBrick(Served):
-    """`volgraph serve` over a directory of its own. It makes a kind of trouble while the switch of that name is on."""
+    """`volgraph serve` on its own directory. A fault is active while its trigger file exists."""
 
     @classmethod
     def of(cls, folder: Path, name: str) -> "TroubledBrick":
@@ -37,18 +37,18 @@ class TroubledBrick(Served):
     def remote(self) -> tuple[int, str]:
         return self.port, "brick"
 
-    def turn(self, *troubles: str) -> None:
-        """These are on from now on, and no others."""
-        for trouble in (*REFUSALS, SHORT, LATE):
-            switch = self.folder / f"{self.name}.{trouble}"
-            if trouble in troubles:
-                switch.touch()
+    def turn(self, *faults: str) -> None:
+        """Enable exactly these faults."""
+        for fault in (*REFUSALS, SHORT, LATE):
+            trigger = self.folder / f"{self.name}.{fault}"
+            if fault in faults:
+                trigger.touch()
             else:
-                switch.unlink(missing_ok=True)
+                trigger.unlink(missing_ok=True)
 
 
 def _spec(folder: Path, name: str) -> str:
-    """One layer for each kind of trouble, each with a switch."""
+    """Return a spec with one layer and one trigger file per fault."""
     refusing: dict[str, Option] = {"failure": 100, "enable": ",".join(CHANGES)}
     late: dict[str, Option] = {"delay-percentage": 100, "delay-duration": LATE_MICROSECONDS}
     layers: list[tuple[str, str, dict[str, Option]]] = [
@@ -57,9 +57,9 @@ def _spec(folder: Path, name: str) -> str:
     ]
     layers += [(error, "debug/error-gen", {**refusing, "error-no": error}) for error in REFUSALS]
     text, below = volume("posix", "storage/posix", {"directory": folder / name}), "posix"
-    for trouble, kind, options in layers:
-        text += volume(trouble, kind, {**options, "trigger-file": folder / f"{name}.{trouble}"}, below)
-        below = trouble
+    for fault, kind, options in layers:
+        text += volume(fault, kind, {**options, "trigger-file": folder / f"{name}.{fault}"}, below)
+        below = fault
     server: dict[str, Option] = {
         "transport.socket.bind-address": "127.0.0.1",
         "transport.socket.listen-port": "{port}",

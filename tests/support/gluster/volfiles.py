@@ -1,6 +1,6 @@
 """Volfiles for a real GlusterFS: a lean brick, a bare client, a replicate over bare clients.
 
-Written without volgraph's own printer, so that a fault in it cannot hide here.
+Written without volgraph's own printer, so that a bug in it cannot hide here.
 """
 
 from collections.abc import Mapping, Sequence
@@ -21,8 +21,10 @@ def volume(name: str, kind: str, options: dict[str, Option], *subvolumes: str) -
 def brick_volfile(
     directory: Path, port: int, tells_changes: bool = False, transport: Mapping[str, Option] | None = None
 ) -> str:
-    """What glusterd gives a brick, less what replication does not need. It is exported as its own path. With
-    `tells_changes` its clients hear what others change: `features.cache-invalidation on`."""
+    """Return the parts of glusterd's brick volfile that replication needs. The export is named after `directory`.
+
+    With `cache_invalidation`, clients are notified of each other's changes.
+    """
     exported = str(directory)
     index: dict[str, Option] = {
         "index-base": directory / ".glusterfs/indices",
@@ -52,7 +54,7 @@ def brick_volfile(
 
 
 def client_volume(name: str, port: int, remote_subvolume: str, ping_timeout: int = 10) -> str:
-    """A connection to one exported volume on loopback: alone it is a whole client volfile."""
+    """Return a protocol/client volume for a loopback port. It is also a complete client volfile."""
     options: dict[str, Option] = {
         "transport-type": "tcp",
         "transport.address-family": "inet",
@@ -73,7 +75,7 @@ def client_volume(name: str, port: int, remote_subvolume: str, ping_timeout: int
 def replicate_volfile(
     remotes: Sequence[tuple[int, str]], name: str = "mirror", more: dict[str, Option] | None = None
 ) -> str:
-    """A replicate over (port, remote subvolume) of each copy; the children are `<name>-client-<n>`."""
+    """Return a replicate over each (port, remote subvolume). The children are `<name>-client-<n>`."""
     clients = [f"{name}-client-{number}" for number in range(len(remotes))]
     options: dict[str, Option] = {
         "afr-pending-xattr": ",".join(clients),
@@ -95,8 +97,7 @@ def replicate_volfile(
 
 
 def heal_daemon_volfile(remotes: Sequence[tuple[int, str]], name: str = "mirror") -> str:
-    """The same replicate in the process that heals. In several rounds: what it makes in one has its contents in the
-    next."""
+    """Return glustershd's volfile for that replicate. One crawl creates a file, and the next heals its data."""
     healing: dict[str, Option] = {
         "iam-self-heal-daemon": "yes",
         "self-heal-daemon": "enable",

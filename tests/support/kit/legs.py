@@ -1,4 +1,4 @@
-"""Translators for one leg of a mirror."""
+"""Translators to put above one replica of a mirror."""
 
 import errno
 
@@ -27,14 +27,14 @@ class Forgetful(Translator):
 class Header(Translator):
     """Stores each non-empty file behind a header, as most ciphers do."""
 
-    def shown(self, reply):
+    def without_header(self, reply):
         changes = {}
         for field in attrs.fields(type(reply)):
             value = getattr(reply, field.name)
             if isinstance(value, Iatt) and value.is_file:
                 changes[field.name] = value.replaced(size=max(value.size - HEADER_BYTES, 0))
             elif field.name == "entries":
-                changes["entries"] = [self.shown(entry) for entry in value]
+                changes["entries"] = [self.without_header(entry) for entry in value]
         return attrs.evolve(reply, **changes)
 
     async def relay(self, fop, call, *args):
@@ -43,4 +43,4 @@ class Header(Translator):
             args[2] += HEADER_BYTES
         elif fop.__name__ == "rchecksum" or (fop.__name__ in ("truncate", "ftruncate") and args[1]):
             args[1] += HEADER_BYTES
-        return self.shown(await super().relay(fop, without(call, CONTENT_KEY), *args))
+        return self.without_header(await super().relay(fop, without(call, CONTENT_KEY), *args))

@@ -1,4 +1,4 @@
-"""Programs that write files, as users of `survives` have them: some keep their promises, others are planted to fail."""
+"""Sample applications for `check_crash_safety`, each crash-safe or with a planted bug."""
 
 import json
 import os
@@ -15,7 +15,7 @@ def fsync(path):
 
 
 class Journal:
-    """Lines, appended to a file that is made whole first. `without` plants a defect."""
+    """Appends lines by replacing the whole file atomically. `without` plants a bug."""
 
     def __init__(self, folder, without=""):
         self.folder, self.path, self.without = folder, folder / "journal", without
@@ -41,7 +41,7 @@ class Journal:
 
 
 class Cache:
-    """Values in files of their own. Nothing is promised but that a value is whole or absent."""
+    """Stores one value per file. Its only guarantee is that a value is complete or absent."""
 
     def __init__(self, folder, rename=True):
         self.folder, self.rename = folder, rename
@@ -62,7 +62,7 @@ class Cache:
 
 
 class Queue:
-    """A message is a file in `new/`, and moves to `done/` when it is worked off."""
+    """A message is a file in `new/`, and moves to `done/` once it is processed."""
 
     def __init__(self, folder, sync_both=True):
         self.new, self.done, self.sync_both = folder / "new", folder / "done", sync_both
@@ -103,7 +103,7 @@ class Store:
 
 
 def journal(**defect):
-    """`work` and `check` of a journal."""
+    """Return the `work` and `check` functions for a `Journal`."""
 
     def work(folder: Path):
         lines = Journal(folder, **defect)

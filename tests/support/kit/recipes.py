@@ -77,7 +77,7 @@ RECIPES = {
 
 
 def saving(recipe):
-    """`work`: an old version is there for sure, then the recipe saves a new one."""
+    """Return a `work` function that stores an old version durably, and then saves a new one with `recipe`."""
 
     def work(folder):
         fsync_rename_and_fsync_the_folder(folder / "settings", "old")

@@ -1,6 +1,6 @@
-"""The usual ways in which Python programs write files: each is a function of an empty folder.
+"""Common patterns of writing files in Python. Each is a function that takes an empty directory.
 
-`FOLLOWED` go through Python's file functions. `NOTICED` do not.
+The `INTERCEPTED` patterns use Python's file functions, and the `BYPASSING` patterns do not.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ import tarfile
 import tempfile
 import threading
 import zipfile
-from os import replace as take_the_place
+from os import replace as aliased_replace
 from pathlib import Path
 
 
@@ -127,20 +127,20 @@ def copies_in_the_kernel(folder):
 
 
 def descriptors(folder):
-    above = os.open(folder, os.O_RDONLY)
-    fd = os.open("a", os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o644, dir_fd=above)
+    dir_fd = os.open(folder, os.O_RDONLY)
+    fd = os.open("a", os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o644, dir_fd=dir_fd)
     os.write(fd, b"abc")
-    os.pwrite(fd, b"d", 0)  # appended, too
+    os.pwrite(fd, b"d", 0)  # also appends
     os.writev(fd, [b"e", b"f"])
     os.ftruncate(fd, 4)
     os.fdatasync(fd)
     os.close(fd)
-    os.mkdir("d", dir_fd=above)
-    os.rename("a", "d/b", src_dir_fd=above, dst_dir_fd=above)
-    os.link("d/b", "c", src_dir_fd=above, dst_dir_fd=above)
-    os.unlink("c", dir_fd=above)
-    os.fsync(above)
-    os.close(above)
+    os.mkdir("d", dir_fd=dir_fd)
+    os.rename("a", "d/b", src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+    os.link("d/b", "c", src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+    os.unlink("c", dir_fd=dir_fd)
+    os.fsync(dir_fd)
+    os.close(dir_fd)
     os.truncate(folder / "d" / "b", 10)
     with os.fdopen(os.open(folder / "d" / "b", os.O_RDWR | os.O_SYNC), "r+b") as file:
         os.posix_fallocate(file.fileno(), 0, 20)
@@ -150,8 +150,8 @@ def descriptors(folder):
 def a_file_without_a_name(folder):
     fd = os.open(folder, os.O_TMPFILE | os.O_WRONLY, 0o600)
     os.write(fd, b"text")
-    above = os.open(folder, os.O_RDONLY)
-    os.link(f"/proc/self/fd/{fd}", "a", dst_dir_fd=above, follow_symlinks=True)
+    dir_fd = os.open(folder, os.O_RDONLY)
+    os.link(f"/proc/self/fd/{fd}", "a", dst_dir_fd=dir_fd, follow_symlinks=True)
     os.write(fd, b" and more")
 
 
@@ -164,7 +164,7 @@ def relative_paths(folder):
 
 def an_imported_name(folder):
     (folder / "a").write_text("1")
-    take_the_place(folder / "a", folder / "b")
+    aliased_replace(folder / "a", folder / "b")
 
 
 def libraries(folder):
@@ -192,10 +192,10 @@ def threads(folder):
         for number in range(5):
             (folder / f"{name}{number}").write_text("1")
 
-    every = [threading.Thread(target=write, args=(name,)) for name in "ab"]
-    for thread in every:
+    workers = [threading.Thread(target=write, args=(name,)) for name in "ab"]
+    for thread in workers:
         thread.start()
-    for thread in every:
+    for thread in workers:
         thread.join()
 
 
@@ -255,12 +255,12 @@ def a_child_that_replaces_a_file_by_its_like(folder):
 
 
 def hidden_by(later):
-    def way(folder):
+    def pattern(folder):
         the_same_bytes_again(folder)
         later(folder / "a")
 
-    way.__name__ = f"hidden_by_{later.__name__}"
-    return way
+    pattern.__name__ = f"hidden_by_{later.__name__}"
+    return pattern
 
 
 def a_write(path):

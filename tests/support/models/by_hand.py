@@ -1,5 +1,7 @@
-"""Two equal mirrors that a person changes by hand between the calls: one tells at once what stands at a path, the other
-looks up each name on the way. What the second notices, the first must notice, too."""
+"""Run steps on a mirror whose bricks are changed out of band, with or without batched path resolution.
+
+Batched resolution must notice every change that per-component lookups notice.
+"""
 
 import os
 import re
@@ -15,13 +17,13 @@ from volgraph import testing
 from volgraph.translators import Afr, Posix
 
 RANDOM = re.compile("[0-9a-f]{32}")
-"""A part of the names that the healer gives to what is in its way."""
+"""The random part of the name that the healer gives to a displaced entry."""
 
 Step = tuple[Any, ...]
-"""By hand: ("hand", copy, what, ...). Through the volume: (method, ...)."""
+"""("hand", replica, edit, ...) for an out-of-band edit, or (method, ...) for a call on the volume."""
 
 
-# --- what a person does on one copy -----------------------------------------------------------------------------------
+# --- out-of-band edits ------------------------------------------------------------------------------------------------
 
 
 def edit(brick: Path, path: str, data: bytes) -> None:
@@ -31,7 +33,7 @@ def edit(brick: Path, path: str, data: bytes) -> None:
 
 
 def replace(brick: Path, path: str, data: bytes) -> None:
-    """As an editor saves: a new file is renamed over the old one."""
+    """Rename a new file over the old one, as an editor does."""
     (brick / "new file").write_bytes(data)
     (brick / "new file").rename(brick / path)
 
@@ -41,8 +43,8 @@ def put(brick: Path, path: str, data: bytes) -> None:
 
 
 def remove(brick: Path, path: str) -> None:
-    there = brick / path
-    shutil.rmtree(there) if there.is_dir() and not there.is_symlink() else there.unlink()
+    target = brick / path
+    shutil.rmtree(target) if target.is_dir() and not target.is_symlink() else target.unlink()
 
 
 def rename(brick: Path, old: str, new: str) -> None:
@@ -50,7 +52,7 @@ def rename(brick: Path, old: str, new: str) -> None:
 
 
 def rebuild(brick: Path, path: str) -> None:
-    """Put a new folder in the place of an old one, and move what was in it."""
+    """Replace a directory with a new one, and move its entries there."""
     old = brick / "old folder"
     (brick / path).rename(old)
     (brick / path).mkdir()
@@ -60,7 +62,7 @@ def rebuild(brick: Path, path: str) -> None:
 
 
 def link_to_moved(brick: Path, path: str, target: str) -> None:
-    """Move a folder, and leave a symlink where it was."""
+    """Move a directory, and leave a symlink in its place."""
     (brick / path).rename(brick / target)
     (brick / path).symlink_to(os.path.relpath(target, Path(path).parent))
 
@@ -74,11 +76,11 @@ HANDS: dict[str, Callable[..., None]] = {
 }
 
 
-# --- playing ----------------------------------------------------------------------------------------------------------
+# --- running ----------------------------------------------------------------------------------------------------------
 
 
 def play(folder: Path, steps: Sequence[Step], at_once: bool, seed: int = 0) -> tuple[list[object], list[object]]:
-    """The outcome of each step, and what is on both copies in the end."""
+    """Return the outcome of each step, and the final tree of each brick."""
     bricks = [folder / name for name in "ab"]
     for brick in bricks:
         brick.mkdir(parents=True)
@@ -91,37 +93,37 @@ def play(folder: Path, steps: Sequence[Step], at_once: bool, seed: int = 0) -> t
                 vol.graph.options.disabled_features = frozenset({"resolve"})
                 vol.graph.relink()  # drops the resolvers that the nodes have kept
             for step in steps:
-                found.append(await made(vol, bricks, step))
-            await anyio.sleep(60)  # the healer does what the calls have noticed
+                found.append(await run_step(vol, bricks, step))
+            await anyio.sleep(60)  # let the heals that the step has scheduled finish
 
     testing.run(main, seed=seed)
     return found, [tree(brick) for brick in bricks]
 
 
-async def made(vol: volgraph.Volume, bricks: Sequence[Path], step: Step) -> object:
+async def run_step(vol: volgraph.Volume, bricks: Sequence[Path], step: Step) -> object:
     try:
         if step[0] == "hand":
-            _, copy, what, *args = step
-            await anyio.sleep(5)  # a directory is kept locked for a while after a change of its names
-            HANDS[what](bricks[copy], *args)
+            _, replica, what, *args = step
+            await anyio.sleep(5)  # let eager entry locks expire
+            HANDS[what](bricks[replica], *args)
             return None
         if step[0] == "stat":
             st = await vol.stat(step[1])
             return st.st_mode, st.st_nlink, 0 if st.st_mode & 0o040000 else st.st_size
-        answer = await getattr(vol, step[0])(*step[1:])
-        return sorted(answer) if isinstance(answer, list) else answer
+        result = await getattr(vol, step[0])(*step[1:])
+        return sorted(result) if isinstance(result, list) else result
     except OSError as error:
         return type(error).__name__, error.errno
 
 
 def tree(brick: Path) -> dict[str, object]:
-    """Names and contents below a brick."""
-    there: dict[str, object] = {}
-    for above, folders, files in os.walk(brick):
-        if above == str(brick):
+    """Return the contents of a brick, by path."""
+    found: dict[str, object] = {}
+    for parent, folders, files in os.walk(brick):
+        if parent == str(brick):
             folders.remove(".glusterfs")
         for name in (*folders, *files):
-            path = Path(above, name)
+            path = Path(parent, name)
             kind: object = os.readlink(path) if path.is_symlink() else path.read_bytes() if path.is_file() else "folder"
-            there[RANDOM.sub("*", str(path.relative_to(brick)))] = kind
-    return there
+            found[RANDOM.sub("*", str(path.relative_to(brick)))] = kind
+    return found

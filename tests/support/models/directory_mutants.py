@@ -1,4 +1,4 @@
-"""Planted defects that a machine comparing a stack with a directory has to find."""
+"""Planted bugs that the comparison of a stack with a plain directory must find."""
 
 import os
 from typing import Any
@@ -10,7 +10,7 @@ from volgraph.translators import Memory
 
 
 class KeepsOldBytes(Memory):
-    """A file that was cut shows its old bytes when it grows again."""
+    """A truncated file exposes its old data when it grows again."""
 
     def _resize(self, call: Call, inode: Any, size: int, now: int) -> None:
         if inode.is_file and size < inode.contents.size:
@@ -21,7 +21,7 @@ class KeepsOldBytes(Memory):
 
 
 class ForgetsTheReplaced(Memory):
-    """What a rename replaces keeps its count of links."""
+    """A file that a rename replaces keeps its link count."""
 
     def rename(self, call: Call, old: Loc, new: Loc) -> ReadyReply[Renamed]:
         def drop(parent: Any, name: bytes, now: int) -> None:
@@ -32,7 +32,7 @@ class ForgetsTheReplaced(Memory):
 
 
 class SkipsWhenGoingOn(Translator):
-    """A listing that is taken up again leaves out a name."""
+    """A resumed listing skips an entry."""
 
     async def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Entries:
         reply = await self.child.readdir(call, fd, size, offset)
@@ -40,7 +40,7 @@ class SkipsWhenGoingOn(Translator):
 
 
 class LosesTheUnlinked(Translator):
-    """An open file without a name cannot be read any more: it is looked for by its gfid."""
+    """An unlinked open file is unreadable, because readv resolves its gfid."""
 
     async def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Any:
         await self.child.stat(call, Loc(fd.gfid))
@@ -48,7 +48,7 @@ class LosesTheUnlinked(Translator):
 
 
 class ForgetsTheTime(Translator):
-    """Cutting a file leaves its time as it was."""
+    """ftruncate does not update the mtime."""
 
     async def ftruncate(self, call: Call, fd: Fd, size: int) -> Any:
         before = (await self.child.fstat(call, fd)).iatt
@@ -58,7 +58,7 @@ class ForgetsTheTime(Translator):
 
 
 class MovesTheOffset(Translator):
-    """A write through an fd that appends heeds the offset."""
+    """A write to an O_APPEND fd uses its offset."""
 
     async def writev(self, call: Call, fd: Fd, data: Any, offset: int, flags: int = 0) -> Any:
         if not fd.flags & os.O_APPEND:
@@ -67,7 +67,7 @@ class MovesTheOffset(Translator):
 
 
 class RemembersNames(Translator):
-    """A name is told from memory, as if no object had ever been moved away from it."""
+    """Resolves paths from a cache that a rename does not invalidate."""
 
     async def lookup(self, call: Call, loc: Loc) -> Any:
         reply = await self.child.lookup(call, loc)

@@ -19,7 +19,7 @@ Model = dict[str, bytes | None]
 
 
 def changes(names: Sequence[str]) -> list[st.SearchStrategy[Step]]:
-    """What programs do with these names."""
+    """Return strategies for changes to these paths."""
     paths = st.sampled_from(names)
     return [
         st.tuples(st.just("write"), paths, st.binary(max_size=12)),
@@ -45,7 +45,7 @@ def tree(bricks: list[Switch]) -> Translator:
 
 
 async def attempt(bench: Bench, step: Step) -> int:
-    """The errno of a step, 0 for success."""
+    """Run a step. Return its errno, or 0 if it succeeds."""
     try:
         await getattr(bench, step[0])(*step[1:])
     except OSError as error:
@@ -54,7 +54,7 @@ async def attempt(bench: Bench, step: Step) -> int:
 
 
 def expected(model: Model, step: Step) -> int:
-    """What a plain directory would answer; the model is changed accordingly."""
+    """Apply a step to the model, and return the errno that a plain directory would."""
     kind, path, *rest = step
     parent = path.rpartition("/")[0]
     if parent and model.get(parent, b"") is not None:
@@ -110,7 +110,7 @@ def expected_rename(model: Model, old: str, new: str) -> int:
 
 
 SAME = {(errno.ENOTDIR, errno.ENOENT), (errno.EISDIR, errno.ENOTEMPTY), (errno.ENOTEMPTY, errno.EISDIR)}
-"""Two things are wrong at once; which one is told is free."""
+"""Pairs of errnos of which either may be reported when both apply."""
 
 
 async def heal(bench: Bench, model: Model) -> None:
@@ -127,12 +127,12 @@ async def heal(bench: Bench, model: Model) -> None:
 
 
 async def look(bench: Bench, model: Model) -> None:
-    """Every program sees what the model has."""
+    """Assert that the volume's entries and contents match the model."""
     seen: Model = {}
     for path in ["", *(path for path, content in model.items() if content is None)]:
         for name in await bench.names(path):
-            inside = f"{path}/{name}".lstrip("/")
-            seen[inside] = None if model.get(inside, b"") is None else await bench.read(inside)
+            entry_path = f"{path}/{name}".lstrip("/")
+            seen[entry_path] = None if model.get(entry_path, b"") is None else await bench.read(entry_path)
     assert seen == model
 
 
@@ -143,21 +143,21 @@ async def play(stack: Any, history: list[Step]) -> None:
         used = [switch for switch in switches if switch in graph.nodes]
         bench = Bench(graph, graph.top, used, bricks)
         model: Model = {}
-        behind: Switch | None = None
-        """The copy that was away, until it is healed: if another one went, nobody could tell what it has missed."""
+        stale: Switch | None = None
+        """The only replica that may go offline before the next heal. Another outage could hide its blame."""
         for step in [*history, ("heal",)]:
             await look(bench, model)
             if step[0] == "away":
-                behind = behind or used[step[1] % len(used)]
-                if behind.on:
-                    behind.turn(False)
+                stale = stale or used[step[1] % len(used)]
+                if stale.on:
+                    stale.turn(False)
             elif step[0] in ("back", "heal"):
-                if behind is not None and not behind.on:
-                    behind.turn(True)
+                if stale is not None and not stale.on:
+                    stale.turn(True)
                 if step[0] == "heal":
-                    behind = None
+                    stale = None
                     await heal(bench, model)
             else:
-                wanted, answer = expected(model, step), await attempt(bench, step)
-                assert answer == wanted or (answer, wanted) in SAME or (wanted, answer) in SAME, (step, answer, wanted)
+                wanted, actual = expected(model, step), await attempt(bench, step)
+                assert actual == wanted or (actual, wanted) in SAME or (wanted, actual) in SAME, (step, actual, wanted)
         await look(bench, model)

@@ -42,7 +42,7 @@ class Falling(Translator):
 
 
 class Bricks:
-    """Directories for bricks, each a new one."""
+    """Creates posix bricks, each in a new directory."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -85,8 +85,8 @@ def play(stack: Stack, folder: Path, backend: str, steps: int, seed: int | None,
 
 
 @cache
-def _load_all(backend: str) -> None:
-    """What the ordinary user's process may need and not be able to read."""
+def _preload_modules(backend: str) -> None:
+    """Import the modules that the unprivileged process needs but may be unable to read."""
     with TemporaryDirectory() as folder:
         play(lambda bricks: bricks.posix(metadata="sidecar"), Path(folder), backend, 100, 1)
         with pytest.raises(AssertionError):
@@ -94,6 +94,6 @@ def _load_all(backend: str) -> None:
 
 
 def as_user(stack: Stack, folder: Path, backend: str, steps: int, seed: int | None, **more: Any) -> str:
-    """Play as the ordinary user; gives the tally as text."""
-    _load_all(backend)
+    """Run the comparison as the unprivileged user, and return the tally as text."""
+    _preload_modules(backend)
     return in_a_process_of_its_own(lambda: str(play(stack, folder, backend, steps, seed, **more)))

@@ -1,4 +1,4 @@
-"""Certificates for tests, made by the program `openssl`."""
+"""Test certificates, created with `openssl`."""
 
 import shutil
 import subprocess
@@ -8,7 +8,7 @@ import pytest
 
 
 class Authority:
-    """Signs certificates. Its own lies in `folder/ca.pem`."""
+    """A certificate authority. Its own certificate is `<name>.pem` in its directory."""
 
     def __init__(self, folder: Path, name: str = "ca") -> None:
         if shutil.which("openssl") is None:
@@ -17,7 +17,7 @@ class Authority:
         self._run("req", "-x509", *self._new(name), "-days", "2")
 
     def signed(self, name: str, host: str = "") -> dict[str, str]:
-        """The options for a node that shows a certificate with this name, for that host."""
+        """Issue a certificate for this name and host, and return the TLS options that use it."""
         extension = self.folder / f"{name}.ext"
         extension.write_text(f"subjectAltName = {host}\n" if host else "")
         self._run("req", *self._new(name), "-out", f"{name}.csr")

@@ -1,5 +1,7 @@
-"""A network between far hosts, in virtual time: each way takes half a second, however much is sent. So the seconds that
-an operation takes are the rounds that its caller waits for."""
+"""A simulated network with a round trip of exactly one second and unlimited bandwidth.
+
+The virtual duration of an operation therefore equals its number of round trips.
+"""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -20,21 +22,21 @@ class End:
     peer: str
     process: None = None
     receiver: Receiver = attrs.field(init=False)
-    far: "End" = attrs.field(init=False)
+    remote: "End" = attrs.field(init=False)
     unsent: int = 0
-    over: bool = False
-    _coming: deque[bytes | None] = attrs.field(factory=deque)
+    closed: bool = False
+    _in_flight: deque[bytes | None] = attrs.field(factory=deque)
 
     def send(self, buffers: Sequence[Buffer]) -> None:
-        self.far.expect(b"".join(buffers))
+        self.remote.expect(b"".join(buffers))
 
     def expect(self, data: bytes | None) -> None:
-        self._coming.append(data)
+        self._in_flight.append(data)
         call_later(ONE_WAY_SECONDS, self._arrived)
 
     def _arrived(self) -> None:
-        data = self._coming.popleft()
-        if self.over:
+        data = self._in_flight.popleft()
+        if self.closed:
             return
         if data is None:
             self.close()
@@ -54,9 +56,9 @@ class End:
         self.close()
 
     def close(self) -> None:
-        if not self.over:
-            self.over = True
-            self.far.expect(None)
+        if not self.closed:
+            self.closed = True
+            self.remote.expect(None)
             call_later(0, lambda: self.receiver.lost(None))
 
 
@@ -81,7 +83,7 @@ class FarHosts:
     async def connect(self, host: str, port: int, receiver: Receiver) -> Connection:
         if port not in self._accept:
             raise fail(111, f"{host}:{port}")
-        near, far = End(f"{host}:{port}"), End("client")
-        near.far, far.far = far, near
-        near.receiver, far.receiver = receiver, self._accept[port](far)
-        return near
+        local, remote = End(f"{host}:{port}"), End("client")
+        local.remote, remote.remote = remote, local
+        local.receiver, remote.receiver = receiver, self._accept[port](remote)
+        return local

@@ -17,7 +17,7 @@ Answer = Callable[["Liar", rpc.CallHeader, Reader], bytes | None]
 
 @attrs.define(eq=False)
 class Liar:
-    """A server that answers the handshake properly, and file operations with the records that `lie` returns."""
+    """Completes the handshake correctly, and replies to fops with the records that `respond` returns."""
 
     lie: Answer
     programs: tuple[Program, ...] = handshake.SUPPORTED_PROGRAMS
@@ -31,11 +31,11 @@ class Liar:
         for arrived in self._records.feed(data):
             reader = Reader(arrived)
             header = rpc.parse_call(reader)
-            answer = self._handshake(header, reader)
-            if answer is not None:
-                self.say(rpc.reply(header.xid, len(answer)) + answer + self._behind(header))
-            elif header.program == rpc.FOPS_PROGRAM and (said := self.lie(self, header, reader)) is not None:
-                self.say(said)
+            result = self._handshake(header, reader)
+            if result is not None:
+                self.say(rpc.reply(header.xid, len(result)) + result + self._trailer(header))
+            elif header.program == rpc.FOPS_PROGRAM and (scripted := self.lie(self, header, reader)) is not None:
+                self.say(scripted)
 
     def _handshake(self, header: rpc.CallHeader, reader: Reader) -> bytes | None:
         if header.program == rpc.DUMP_PROGRAM:
@@ -47,7 +47,7 @@ class Liar:
             return handshake.port_reply(0, 0, port) if port else handshake.port_reply(-1, errno.ENOENT, 0)
         return None
 
-    def _behind(self, header: rpc.CallHeader) -> bytes:
+    def _trailer(self, header: rpc.CallHeader) -> bytes:
         return self.behind_it if header.program == rpc.HANDSHAKE_PROGRAM else b""
 
     def drained(self) -> None:

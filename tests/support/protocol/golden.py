@@ -117,5 +117,5 @@ RECORDS = {
 
 
 def record(name: str) -> bytes:
-    """One of them, with its record mark."""
+    """Return a captured record, including its record mark."""
     return bytes.fromhex(RECORDS[name])

@@ -1,4 +1,4 @@
-"""Hypothesis strategies: arguments and answers of every fop that the wire carries."""
+"""Hypothesis strategies for the arguments and replies of every fop in the wire protocol."""
 
 import stat
 from typing import Any
@@ -167,7 +167,7 @@ def answer(fop: str, kind: type[Any]) -> st.SearchStrategy[Any]:
 
 
 def plain(value: Any) -> Any:
-    """The value in tuples, dicts and numbers, so that values of different classes can be compared."""
+    """Convert a value to built-in types, so that values of different classes can be compared."""
     if isinstance(value, Iatt):
         fields = (
             "mode",

@@ -22,20 +22,22 @@ from volgraph.translators.protocol.wire.xdr import Reader
 A, B, OTHER = (Gfid(bytes([number] * 16)) for number in (ord("/"), 2, 3))
 
 
-def way(*places: tuple[Gfid, bytes]) -> PathHint:
-    """The places below each other. The last one is looked up."""
-    parents = [ROOT_GFID, *(gfid for gfid, _ in places)]
-    return [Loc(gfid, parent, name) for parent, (gfid, name) in zip(parents, places, strict=False)]
+def way(*components: tuple[Gfid, bytes]) -> PathHint:
+    """Return the path hint for these components, from the root down. The last one is looked up."""
+    parents = [ROOT_GFID, *(gfid for gfid, _ in components)]
+    return [Loc(gfid, parent, name) for parent, (gfid, name) in zip(parents, components, strict=False)]
 
 
-async def make(node: Any, places: PathHint) -> None:
-    for place in places:
-        await node.mkdir(CALL.with_xdata({"gfid-req": place.gfid}), Loc(parent=place.parent, name=place.name), 0o755, 0)
+async def make(node: Any, components: PathHint) -> None:
+    for component in components:
+        await node.mkdir(
+            CALL.with_xdata({"gfid-req": component.gfid}), Loc(parent=component.parent, name=component.name), 0o755, 0
+        )
 
 
 @asynccontextmanager
 async def served(network: testing.SimNetwork, *clients: str) -> AsyncIterator[list[volgraph.Volume]]:
-    """Clients of a mirror. Each copy is served by a host of its own, `a` and `b`."""
+    """Yield clients of a mirror whose replicas are served by the hosts `a` and `b`."""
     async with AsyncExitStack() as opened:
         for name in "ab":
             server = Server("server", [Memory(name)], listen_port=1, auth={name: "*"})
@@ -50,7 +52,7 @@ async def served(network: testing.SimNetwork, *clients: str) -> AsyncIterator[li
 
 
 def count_messages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The lookups that are sent from here on: `way` for one with a way."""
+    """Return a list that collects the lookups sent: `way` for one with a path hint, and otherwise `name`."""
     sent: list[str] = []
     wind = Client._wind
 
@@ -64,7 +66,7 @@ def count_messages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def record_messages(monkeypatch):
-    """The fops that are sent from here on. For `glances` it has the number of paths."""
+    """Return a list that collects the fops sent. A batched resolve appears as its number of paths."""
     sent = []
     send = Calls._send_request
 

@@ -28,14 +28,14 @@ async def far_mirror(**options: object) -> AsyncIterator[tuple[Afr, list[Memory]
         for port, brick in enumerate(bricks, 7000)
     ]
     async with Graph(served[0], seams()), Graph(served[1], seams()):
-        copies = [
+        replicas = [
             Client(brick.name, remote_host="far", remote_port=port, remote_subvolume=brick.name)
             for port, brick in enumerate(bricks, 7000)
         ]
-        mirror = Afr("mirror", copies, **{"self_heal_daemon": False, **options})
+        mirror = Afr("mirror", replicas, **{"self_heal_daemon": False, **options})
         async with Graph(mirror, seams()) as graph:
             assert await graph.up(60)
-            await anyio.sleep(120)  # the ids of the children and their first milestones are written
+            await anyio.sleep(120)  # until the replica identities and first generation numbers are stored
             await mirror.lookup(CALL, Loc(ROOT_GFID))
             yield mirror, bricks
 

@@ -1,4 +1,4 @@
-"""A client and a server on hosts of their own, in virtual time."""
+"""A client and a server on separate simulated hosts, in virtual time."""
 
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -26,7 +26,7 @@ CALL = Call(pid=77)
 
 @attrs.define(eq=False)
 class World:
-    """The host `server` exports `brick`. `client` makes clients, each on a host of its own."""
+    """The host `server`, which exports `brick`, and a factory for clients on other hosts."""
 
     network: SimNetwork
     server: Server
@@ -40,7 +40,7 @@ class World:
 
     @asynccontextmanager
     async def connected(self, host: str = "client", **options: Any) -> AsyncIterator[tuple[Graph, Client]]:
-        """A client that is up."""
+        """Yield a connected client and its graph."""
         async with self.client(host, **options) as graph:
             assert await graph.up(10)
             yield graph, client_of(graph)
@@ -58,7 +58,7 @@ def serving(
 
 
 def in_a_world(test: Callable[[World], Awaitable[None]], backend: str, seed: int = 1, **options: Any) -> float:
-    """Run a test on a served memory brick. Returns how many virtual seconds it took."""
+    """Run a test on a served memory brick, and return its duration in virtual seconds."""
 
     async def main() -> None:
         network = SimNetwork(seed)
@@ -66,14 +66,14 @@ def in_a_world(test: Callable[[World], Awaitable[None]], backend: str, seed: int
         async with serving(network, brick, seed, **options) as graph:
             server = graph.top
             assert isinstance(server, Server)
-            with anyio.fail_after(SECONDS_MAX):  # virtual ones
+            with anyio.fail_after(SECONDS_MAX):  # in virtual time
                 await test(World(network, server, brick, seed))
 
     return run(main, seed, backend).seconds
 
 
 def fails(code: int) -> "pytest.RaisesExc[OSError]":
-    """For `with`: the block must raise an OSError with this errno."""
+    """Return a context manager that expects an OSError with this errno."""
     return pytest.raises(OSError, check=lambda error: error.errno == code)
 
 
@@ -84,7 +84,7 @@ def client_of(graph: Graph) -> Client:
 
 
 async def made(client: Client, name: bytes = b"f", contents: bytes = b"contents", flags: int = os.O_RDWR) -> Fd:
-    """A new file in the root, open."""
+    """Create a file in the root, and return its open fd."""
     fd = Fd(flags=flags)
     gfid = client.seams.new_gfid()
     call = CALL.with_xdata({"gfid-req": gfid})
@@ -104,7 +104,7 @@ class RawPeer:
     over: bool = False
     _parts: Records = attrs.field(factory=Records)
     _connection: Connection | None = None
-    _heard: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
+    _changed: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
 
     async def connect(self) -> "RawPeer":
         self._connection = await self.network.at(self.host).connect("server", PORT, self)
@@ -122,8 +122,8 @@ class RawPeer:
         self._wake()
 
     def _wake(self) -> None:
-        heard, self._heard = self._heard, ReplyFuture()
-        heard.resolve(None)
+        changed, self._changed = self._changed, ReplyFuture()
+        changed.resolve(None)
 
     def send(self, raw: bytes) -> None:
         assert self._connection is not None
@@ -142,19 +142,19 @@ class RawPeer:
         self._connection.read_on()
 
     async def answer(self) -> bytes:
-        """The next record that arrives. EOFError if the connection is closed."""
+        """Return the next record. Raise EOFError if the connection is closed."""
         while not self.records:
             if self.over:
                 raise EOFError
-            await self._heard
+            await self._changed
         return self.records.pop(0)
 
     async def ended(self) -> None:
         while not self.over:
-            await self._heard
+            await self._changed
 
     async def call(self, program: int, version: int, procedure: int, body: bytes) -> tuple[int, bytes]:
-        """(accept status, result) of one call."""
+        """Make one RPC call, and return its accept status and result."""
         self.send(rpc.plain_call(9, program, version, procedure, body))
         reader = Reader(await self.answer())
         xid, kind, accepted = rpc.parse_reply(reader)
@@ -162,7 +162,7 @@ class RawPeer:
         return accepted, bytes(reader.rest())
 
     async def fop(self, name: str, *args: Any, number: int = -2) -> tuple[int, int, bytes]:
-        """(op_ret, op_errno, the whole result) of one file operation; `number` is sent for every fd."""
+        """Send one fop, with `number` for every fd. Return op_ret, op_errno and the whole result."""
         procedure = BY_FOP[name]
         body = procedure.encode_request(args, lambda fd: number, None)
         payload = args[procedure.data_at] if procedure.data_at is not None else b""
@@ -172,13 +172,13 @@ class RawPeer:
         return op_ret, op_errno, result
 
     async def attach(self, volume: str = "brick", **options: str) -> tuple[int, int, dict[str, bytes]]:
-        said = {
+        request = {
             "remote-subvolume": volume,
             "fops-version": str(rpc.FOPS_PROGRAM),
             "process-uuid": "raw",
             **{key.replace("_", "-"): value for key, value in options.items()},
         }
-        body = handshake.setvolume_request({key: value for key, value in said.items() if value})
+        body = handshake.setvolume_request({key: value for key, value in request.items() if value})
         accepted, result = await self.call(rpc.HANDSHAKE_PROGRAM, rpc.HANDSHAKE_VERSION, handshake.SETVOLUME, body)
         assert accepted == rpc.Accept.SUCCESS
         return handshake.read_setvolume_reply(Reader(result))

@@ -43,8 +43,8 @@ class Wired(Translator):
     def relay(
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
-        answer: Awaitable[R] = getattr(self.client, fop.__name__)(*args, **kwargs)
-        return answer
+        reply: Awaitable[R] = getattr(self.client, fop.__name__)(*args, **kwargs)
+        return reply
 
     def features(self, inherited: Features) -> Features:
         return Features(checked_lookup=True)
@@ -54,7 +54,7 @@ class Wired(Translator):
 
 
 def wired(brick: Translator, number: str = "", **options: Any) -> Wired:
-    """`number` stands behind the names of the nodes, if a graph has several of them."""
+    """Put a server and a client above a brick. `number` is a suffix that keeps node names unique in a graph."""
     server = Server(f"server{number}", [brick], listen_port=0, auth={brick.name: "127.0.0.1"})
     options = {"reconnect_interval": 0.02, **options}
     client = Client(f"client{number}", remote_host="127.0.0.1", remote_port=1, remote_subvolume=brick.name, **options)

@@ -1,4 +1,4 @@
-"""What brick directories hold, read from the disk by plain system calls, and where they differ."""
+"""Read and compare the contents of brick directories with plain system calls."""
 
 import hashlib
 import os
@@ -11,14 +11,14 @@ import attrs
 
 OWN = b".glusterfs"
 JOURNAL = b".volgraph-journal"
-"""What a unify has in its namespace while it is open."""
+"""The file that an open unify keeps in its namespace."""
 GFID = "trusted.gfid"
 NO_COUNTERS = (".volgraph-id", ".volgraph-milestone")
 
 
 @attrs.frozen
 class Object:
-    """One name on a brick, in everything that copies must have in common."""
+    """The properties of one entry that must be equal on all replicas."""
 
     kind: str
     mode: int
@@ -27,11 +27,11 @@ class Object:
     """Size and hash of a file, target of a symlink."""
     xattrs: tuple[tuple[str, bytes], ...]
     gfid: bytes
-    """Empty where the brick keeps it elsewhere than on the file."""
+    """Empty if the brick uses sidecar metadata."""
 
     @property
     def as_entry(self) -> "Object":
-        """What a namespace knows of it: no contents, and no attributes of a file."""
+        """The object as a unify's namespace stores it: without contents, link count or file xattrs."""
         is_directory = self.kind == "directory"
         return attrs.evolve(self, contents="", links=0, xattrs=self.xattrs if is_directory else ())
 
@@ -40,7 +40,7 @@ Contents = dict[bytes, Object]
 
 
 def contents(brick: Path, *, is_brick: bool = True) -> Contents:
-    """Every object below a directory, by path. A brick's own records are left out, as is its root."""
+    """Return every object below a directory by path, except for the root and a brick's internal files."""
     found: Contents = {}
     root = os.fsencode(brick)
     for folder, folders, files in os.walk(root):
@@ -49,7 +49,7 @@ def contents(brick: Path, *, is_brick: bool = True) -> Contents:
             files = [name for name in files if name != JOURNAL]
         for name in (*folders, *files):
             path = os.path.join(folder, name)
-            with suppress(FileNotFoundError):  # it may go while we look
+            with suppress(FileNotFoundError):  # removed since the listing
                 found[os.path.relpath(path, root)] = _object(path, is_brick)
     return found
 
@@ -63,7 +63,7 @@ def _object(path: bytes, is_brick: bool) -> Object:
         with open(path, "rb") as file:
             kind, contents = "file", f"{st.st_size} {hashlib.file_digest(file, 'sha256').hexdigest()}"
     if kind != "directory":
-        links = st.st_nlink - (1 if is_brick else 0)  # a brick's handle is one more
+        links = st.st_nlink - (1 if is_brick else 0)  # without the gfid handle
     names = os.listxattr(path, follow_symlinks=False)
     xattrs = tuple((name, os.getxattr(path, name)) for name in sorted(names) if name.startswith("user."))
     gfid = os.getxattr(path, GFID, follow_symlinks=False) if GFID in names else b""
@@ -79,7 +79,7 @@ def without_links(found: Contents) -> Contents:
 
 
 def differences(left: Contents, right: Contents) -> list[str]:
-    """Where two sets of contents differ; empty if they are equal."""
+    """Describe each difference between two trees."""
     found = []
     for path in sorted(left.keys() | right.keys()):
         a, b = left.get(path), right.get(path)
@@ -87,45 +87,47 @@ def differences(left: Contents, right: Contents) -> list[str]:
             found.append(f"{path!r}: only on the {'right' if a is None else 'left'}: {a or b}")
         elif a != b:
             fields = [name for name in attrs.fields_dict(Object) if getattr(a, name) != getattr(b, name)]
-            told = ", ".join(f"{name} {getattr(a, name)!r} / {getattr(b, name)!r}" for name in fields)
-            found.append(f"{path!r}: {told}")
+            details = ", ".join(f"{name} {getattr(a, name)!r} / {getattr(b, name)!r}" for name in fields)
+            found.append(f"{path!r}: {details}")
     return found
 
 
 def spread(bricks: Iterable[Path]) -> tuple[Contents, list[str]]:
-    """What a unify's children hold together, and what is wrong: a file must be on exactly one of them, a directory on
-    all, with the same gfid and mode."""
+    """Return the union of a unify's children, and any placement violations.
+
+    A file must be on exactly one child. A directory must be on all, with the same gfid and mode.
+    """
     parts = {brick.name: contents(brick) for brick in bricks}
-    whole: Contents = {}
-    wrong: list[str] = []
+    union: Contents = {}
+    violations: list[str] = []
     for path in sorted({path for part in parts.values() for path in part}):
         holders = {name: part[path] for name, part in parts.items() if path in part}
         first = next(iter(holders.values()))
         if first.kind == "directory":
             if len(holders) != len(parts):
-                wrong.append(f"{path!r}: a directory, but only on {', '.join(holders)}")
+                violations.append(f"{path!r}: a directory, but only on {', '.join(holders)}")
             if len({(each.kind, each.mode, each.gfid) for each in holders.values()}) > 1:
-                wrong.append(f"{path!r}: not alike on {', '.join(holders)}")
+                violations.append(f"{path!r}: differs between {', '.join(holders)}")
         elif len(holders) > 1:
-            wrong.append(f"{path!r}: on {', '.join(holders)}")
-        whole[path] = first
-    return whole, wrong
+            violations.append(f"{path!r}: on {', '.join(holders)}")
+        union[path] = first
+    return union, violations
 
 
 def entries(found: Contents, *, xattrs: bool) -> Contents:
-    """A tree as a namespace has it. `xattrs` says whether directories have theirs there."""
-    made = {path: each.as_entry for path, each in found.items()}
-    return made if xattrs else {path: attrs.evolve(each, xattrs=()) for path, each in made.items()}
+    """Return a tree as a namespace stores it. Directories keep their xattrs only with `xattrs`."""
+    stripped = {path: each.as_entry for path, each in found.items()}
+    return stripped if xattrs else {path: attrs.evolve(each, xattrs=()) for path, each in stripped.items()}
 
 
 def marks(brick: Path) -> list[str]:
-    """Counters of replication that are not zero, and entries in the heal index. Only root can see the counters."""
+    """Return the nonzero changelog counters and the heal index entries. Only root can see the counters."""
     found = []
     for folder, folders, files in os.walk(os.fsencode(brick)):
         folders[:] = [name for name in folders if not name.startswith(OWN)]
         links = [name for name in folders if os.path.islink(os.path.join(folder, name))]
         for path in (folder, *(os.path.join(folder, name) for name in (*links, *files))):
-            with suppress(FileNotFoundError, NotADirectoryError):  # a healer may remove it, or replace its folder
+            with suppress(FileNotFoundError, NotADirectoryError):  # a healer may remove it or replace its parent
                 found += _counters(path)
     for index in ("xattrop", "dirty"):
         listed = brick / ".glusterfs/indices" / index

@@ -1,6 +1,6 @@
-"""What happens to the copies of a mirror, in few words. Some of it is done through the volume, some by hand on a disk.
+"""Helpers for mirrors on disk that are changed both through the volume and out of band.
 
-No healer works in the background, so that each test knows what has been healed.
+Background heals are off, so that each test controls when a heal runs.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.reconcile.policy import Policy
 
 Files = dict[str, bytes]
-"""By path; an empty directory ends in a slash."""
+"""Contents by path. The path of an empty directory ends in a slash."""
 
 DAY = re.compile(r"(\.conflict-\w+)-\d{4}-\d\d-\d\d")
 
@@ -33,7 +33,7 @@ def open_disk_mirror(*disks: Path, **options: Any) -> AbstractContextManager[Vol
 
 
 def synced(*disks: Path, **contents: bytes) -> None:
-    """Files made through the volume, on all copies."""
+    """Write files through the volume, with all replicas online."""
     with open_disk_mirror(*disks) as vol:
         for name, data in contents.items():
             vol.write_bytes(f"/{name}", data)
@@ -41,14 +41,14 @@ def synced(*disks: Path, **contents: bytes) -> None:
 
 @contextmanager
 def away(disk: Path) -> Iterator[None]:
-    """It is not mounted meanwhile."""
-    there = disk.with_suffix(".away")
-    disk.rename(there)
+    """Simulate an unmounted disk during the block."""
+    moved = disk.with_suffix(".away")
+    disk.rename(moved)
     yield
-    there.rename(disk)
+    moved.rename(disk)
 
 
-# --- by hand ---------------------------------------------------------------------------------------------------------
+# --- out-of-band edits -----------------------------------------------------------------------------------------------
 
 
 def in_place(path: Path, data: bytes) -> None:
@@ -56,7 +56,7 @@ def in_place(path: Path, data: bytes) -> None:
 
 
 def as_a_new_file(path: Path, data: bytes) -> None:
-    """As most editors save."""
+    """Rename a new file over the old one, as most editors do."""
     new = path.with_name("saving")
     new.write_bytes(data)
     new.rename(path)
@@ -66,23 +66,23 @@ Save = Callable[[Path, bytes], None]
 SAVING: list[Save] = [in_place, as_a_new_file]
 
 
-# --- what came of it -------------------------------------------------------------------------------------------------
+# --- results ---------------------------------------------------------------------------------------------------------
 
 
 def files(disk: Path) -> Files:
-    """What a person finds on a disk. The day is left out of the names of conflicts."""
+    """Return the user's files on a disk. Dates are removed from the names of conflict copies."""
     found: Files = {}
     for folder, folders, names in os.walk(disk):
         folders[:] = [name for name in folders if name != ".glusterfs"]
-        place = Path(folder).relative_to(disk)
-        found |= {str(place / name): (disk / place / name).read_bytes() for name in names}
-        if not names and not folders and place.parts:
-            found[f"{place}/"] = b""
+        relative = Path(folder).relative_to(disk)
+        found |= {str(relative / name): (disk / relative / name).read_bytes() for name in names}
+        if not names and not folders and relative.parts:
+            found[f"{relative}/"] = b""
     return {DAY.sub(r"\1", path): data for path, data in found.items()}
 
 
 def common(*disks: Path) -> Files:
-    """What is on all of them alike."""
+    """Assert that all disks have the same files, and return them."""
     first, *others = map(files, disks)
     for other in others:
         assert other == first
@@ -90,7 +90,7 @@ def common(*disks: Path) -> Files:
 
 
 def heal(vol: VolumeSync, full: bool = False, resolve: str = "") -> HealReport:
-    """`resolve`: what decides conflicts."""
+    """Heal the volume. `resolve` is a policy for conflicts."""
     if resolve:
         (afr,) = vol.graph.find(Afr)
         policy = Policy.parse(resolve, [child.name for child in afr.children])
@@ -99,7 +99,7 @@ def heal(vol: VolumeSync, full: bool = False, resolve: str = "") -> HealReport:
 
 
 def healed(*disks: Path, full: bool = False, resolve: str = "") -> Files:
-    """What all copies hold after a heal, which leaves nothing to be done."""
+    """Heal, assert that nothing is pending and that the disks are equal, and return their files."""
     with open_disk_mirror(*disks) as vol:
         report = heal(vol, full, resolve)
         assert report.clean, report
@@ -108,7 +108,7 @@ def healed(*disks: Path, full: bool = False, resolve: str = "") -> Files:
 
 
 def conflicts(report: HealReport) -> list[str]:
-    """Their paths. What else is to be healed is none."""
+    """Return the paths in conflict. Assert that no other heal is pending or has failed."""
     assert not report.pending, report
     assert not report.failed, report
     return sorted(
@@ -119,7 +119,10 @@ def conflicts(report: HealReport) -> list[str]:
 
 
 def refused(vol: VolumeSync, path: str) -> None:
-    """A file in conflict is listed, but cannot be read, written or removed: a client has seen one version at most."""
+    """Assert that a file in conflict is listed, but cannot be read, written or removed.
+
+    Changes are refused because a client has seen at most one of the versions.
+    """
     vol.write_bytes("/another", b"another")
     uses: list[Callable[[], object]] = [
         lambda: vol.read_bytes(path),

@@ -1,10 +1,10 @@
-"""A program that writes through a mirror of served bricks, and says on its standard output what was acknowledged.
+"""A client process that changes a served mirror, and prints each acknowledged change.
 
     python -m tests.support.scenarios.killed_writer PORT PORT SEED
 
-It writes blocks, appends, makes, renames and removes files at random, for ever: it is there to be killed. Each line is
-written when the change is acked: `write NAME BLOCK VALUE`, `make NAME`, `move OLD NEW`, `remove NAME`. A line that
-begins with `about` says what is begun.
+It creates, writes, renames and removes files at random until it is killed. It prints one of these lines
+after each change: `write NAME BLOCK VALUE`, `make NAME`, `move OLD NEW`, `remove NAME`. A line that
+begins with `about` announces a change before it starts.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ def in_use(stack, disks, mode, is_running, by_hand):
     for name, data in BEFORE.items():
         vol.write_bytes(f"/up/p/{name}", data)
         vol.read_bytes(f"/up/p/{name}")
-    vol.fsync("/up/p")  # else they would bear marks for a second
+    vol.fsync("/up/p")  # otherwise the directories stay dirty for a second
     vol.fsync("/up/p/s")
     if not is_running:
         stack.close()

@@ -1,7 +1,7 @@
-"""A real tree of files, made the same way every time, and the changes that happen to it.
+"""A reproducible tree of files on disk, and a plan of changes to it.
 
-The changes are written once, for anything that has the methods of a Volume: so they are also made to a plain local
-directory (`LocalFiles`), which then says what every brick must hold.
+The plan runs on anything with the methods of a `Volume`. Running it on a plain directory (`LocalFiles`) gives the
+expected contents of every brick.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ class OpenFile(Protocol):
 
 
 class Files(Protocol):
-    """What the changes need: a part of a Volume."""
+    """The subset of `Volume` that the changes use."""
 
     def open(self, path: bytes, mode: str, /) -> AbstractAsyncContextManager[OpenFile]: ...
     async def write_bytes(self, path: bytes, data: bytes, /) -> int: ...
@@ -62,36 +62,36 @@ class Files(Protocol):
 
 
 def make_tree(folder: Path, files: int, seed: int = 1) -> None:
-    """`files` regular files of all sizes and modes in nested directories, symlinks, and odd names."""
-    chance = random.Random(seed)
+    """Create nested directories with symlinks and `files` regular files of various sizes, modes and names."""
+    rng = random.Random(seed)
     folder.mkdir()
     directories = [os.fsencode(folder)]
     for number in range(max(16, files // FILES_PER_DIRECTORY)):
-        path = os.path.join(chance.choice(directories[:12]), b"d%d" % number)
+        path = os.path.join(rng.choice(directories[:12]), b"d%d" % number)
         os.mkdir(path)
         directories.append(path)
     names = list(ODD_NAMES)
     for number in range(files):
         name = names.pop() if names and number % 5 == 0 else b"f%d" % number
-        _write(os.path.join(chance.choice(directories), name), content(chance, number))
-    _make_links(directories, chance)
+        _write(os.path.join(rng.choice(directories), name), content(rng, number))
+    _make_links(directories, rng)
     for number, path in enumerate(sorted(_files_below(folder))):
         os.chmod(path, MODES[number % len(MODES)])
     for number, path in enumerate(directories[1:]):
         os.chmod(path, DIRECTORY_MODES[number % len(DIRECTORY_MODES)])
 
 
-def content(chance: random.Random, number: int) -> bytes:
-    """Mostly small, some empty, some above 1 MiB; one in fifty has a hole's worth of zeros."""
+def content(rng: random.Random, number: int) -> bytes:
+    """Return file contents: mostly small, some empty, some above 1 MiB. One in fifty has a long run of zeros."""
     size = LARGE_SIZES[number // 60 % len(LARGE_SIZES)] if number % 60 == 7 else SIZES[number % len(SIZES)]
-    data = chance.randbytes(size)
+    data = rng.randbytes(size)
     return data[: size // 4] + bytes(size // 2) + data[: size // 4] if number % 50 == 7 else data
 
 
-def _make_links(directories: list[bytes], chance: random.Random) -> None:
+def _make_links(directories: list[bytes], rng: random.Random) -> None:
     for number, path in enumerate(directories[1::3]):
         os.symlink(b"../" * (number % 4) + b"d%d" % number, os.path.join(path, b"link%d" % number))
-        os.symlink(b"nowhere/" + chance.randbytes(20).hex().encode(), os.path.join(path, b"dangling%d" % number))
+        os.symlink(b"nowhere/" + rng.randbytes(20).hex().encode(), os.path.join(path, b"dangling%d" % number))
 
 
 def _write(path: bytes, data: bytes) -> None:
@@ -106,11 +106,11 @@ def _files_below(folder: Path) -> list[bytes]:
     return [path for path in found if not os.path.islink(path)]
 
 
-# --- what happens to it ------------------------------------------------------------------------------------------
+# --- the changes -------------------------------------------------------------------------------------------------
 
 
 def plan(folder: Path, seed: int = 2) -> "Plan":
-    """Choose what is to happen to the tree that stands in this folder."""
+    """Choose the changes for the tree in this directory."""
     root = os.fsencode(folder)
     files = [os.path.relpath(path, root) for path in sorted(_files_below(folder))]
     directories = [
@@ -119,42 +119,42 @@ def plan(folder: Path, seed: int = 2) -> "Plan":
         for name in sorted(names)
         if not os.path.islink(os.path.join(path, name))
     ]
-    chance = random.Random(seed)
-    chance.shuffle(files)
-    files.sort(key=lambda path: not os.lstat(os.path.join(root, path)).st_mode & stat.S_IWUSR)  # who is no root may not
-    return Plan(files, sorted(directories), chance)
+    rng = random.Random(seed)
+    rng.shuffle(files)
+    files.sort(key=lambda path: not os.lstat(os.path.join(root, path)).st_mode & stat.S_IWUSR)  # writable files first
+    return Plan(files, sorted(directories), rng)
 
 
 class Plan:
-    """A day in the life of a tree: everything that can happen to files and names, several times each."""
+    """Every kind of data, metadata and entry change, several times each."""
 
-    def __init__(self, files: list[bytes], directories: list[bytes], chance: random.Random) -> None:
-        self.chance = chance
+    def __init__(self, files: list[bytes], directories: list[bytes], rng: random.Random) -> None:
+        self.rng = rng
         share = max(3, len(files) // 40)
-        self.some = [files[start : start + share] for start in range(0, 13 * share, share)]
+        self.groups = [files[start : start + share] for start in range(0, 13 * share, share)]
         self.directories = directories
 
     async def prepare(self, tree: Files, root: bytes) -> None:
-        """Give some files the attributes that the changes will take away."""
-        for name in self.some[7]:
+        """Set the xattrs that the changes will remove."""
+        for name in self.groups[7]:
             await tree.setxattr(root + name, "user.from-before", b"to be removed")
 
     async def carry_out(self, tree: Files, root: bytes) -> None:
-        """Make all the changes below `root`. Each call makes the very same ones."""
-        state = self.chance.getstate()
+        """Make all changes below `root`. Every call makes the same ones."""
+        state = self.rng.getstate()
         await self._change_contents(tree, root)
         await self._change_attributes(tree, root)
         await self._change_names(tree, root)
         await self._change_directories(tree, root)
-        self.chance.setstate(state)
+        self.rng.setstate(state)
 
     async def _change_contents(self, tree: Files, root: bytes) -> None:
-        overwritten, appended, patched, cut, grown = self.some[:5]
+        overwritten, appended, patched, cut, grown = self.groups[:5]
         for number, name in enumerate(overwritten):
-            await tree.write_bytes(root + name, self.chance.randbytes(SIZES[number % len(SIZES)]))
+            await tree.write_bytes(root + name, self.rng.randbytes(SIZES[number % len(SIZES)]))
         for name in appended:
             async with tree.open(root + name, "ab") as file:
-                await file.write(self.chance.randbytes(777))
+                await file.write(self.rng.randbytes(777))
         for name in patched:
             async with tree.open(root + name, "r+b") as file:
                 await file.pwrite(b"in the middle", 50)
@@ -164,23 +164,23 @@ class Plan:
             await tree.truncate(root + name, 5000)
 
     async def _change_attributes(self, tree: Files, root: bytes) -> None:
-        moded, marked, unmarked = self.some[5:8]
-        for number, name in enumerate(moded):
+        chmodded, tagged, untagged = self.groups[5:8]
+        for number, name in enumerate(chmodded):
             await tree.chmod(root + name, (0o600, 0o751, 0o666)[number % 3])
-        for name in marked:
-            await tree.setxattr(root + name, "user.colour", self.chance.randbytes(30))
+        for name in tagged:
+            await tree.setxattr(root + name, "user.colour", self.rng.randbytes(30))
             await tree.setxattr(root + name, "user.empty", b"")
-        for name in unmarked:
+        for name in untagged:
             await tree.removexattr(root + name, "user.from-before")
         for number, name in enumerate(self.directories[::9]):
             await tree.chmod(root + name, (0o711, 0o770)[number % 2])
             await tree.setxattr(root + name, "user.place", name[:10])
 
     async def _change_names(self, tree: Files, root: bytes) -> None:
-        moved, replaced, removed, replacing, recycled = self.some[8:13]
-        goals = self.directories
+        moved, replaced, removed, replacing, recycled = self.groups[8:13]
+        targets = self.directories
         for number, name in enumerate(moved):
-            await tree.rename(root + name, root + goals[number * 7 % len(goals)] + b"/moved%d" % number)
+            await tree.rename(root + name, root + targets[number * 7 % len(targets)] + b"/moved%d" % number)
         for over, name in zip(replaced, replacing, strict=True):
             await tree.rename(root + name, root + over)
         for name in removed:
@@ -208,13 +208,13 @@ class Plan:
         await tree.mkdir(root + b"fresh", 0o750)
         await tree.mkdir(root + b"fresh/deep")
         await tree.rename(root + moved, root + b"fresh/deep/moved here")
-        await tree.write_bytes(root + b"fresh/large", self.chance.randbytes(1_500_000))
+        await tree.write_bytes(root + b"fresh/large", self.rng.randbytes(1_500_000))
         await tree.write_bytes(root + b"fresh/empty", b"")
         await tree.symlink(b"deep/moved here", root + b"fresh/link")
         await tree.rmtree(root + became_a_file)
         await tree.write_bytes(root + became_a_file, b"was a directory")
-        above = self.directories[0]
-        await tree.rename(root + above, root + b"above")  # with all that is below it, and was changed before
+        ancestor = self.directories[0]
+        await tree.rename(root + ancestor, root + b"above")  # its subtree includes earlier changes
 
 
 class LocalFile:
@@ -229,7 +229,7 @@ class LocalFile:
 
 
 class LocalFiles:
-    """A local directory with the methods that the changes need: what a volume must be like after them."""
+    """Implements `Files` on a local directory, as the reference for a volume."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = os.fsencode(folder)
@@ -277,17 +277,17 @@ class LocalFiles:
         os.removexattr(self.at(path), name)
 
 
-def main(step: str, tree: str, goal: str) -> None:
-    """`python -m tests.support.scenarios.real_trees fill|change TREE GOAL`: apply the plan for TREE to GOAL.
+def main(step: str, tree: str, target: str) -> None:
+    """`python -m tests.support.scenarios.real_trees fill|change TREE TARGET`: apply the plan for TREE to TARGET.
 
     It runs in its own process because a mount may hang.
     """
-    made, files = plan(Path(tree)), LocalFiles(Path(goal))
+    changes, files = plan(Path(tree)), LocalFiles(Path(target))
     if step == "fill":
-        shutil.copytree(tree, goal, symlinks=True)
-        asyncio.run(made.prepare(files, b""))
+        shutil.copytree(tree, target, symlinks=True)
+        asyncio.run(changes.prepare(files, b""))
     else:
-        asyncio.run(made.carry_out(files, b""))
+        asyncio.run(changes.carry_out(files, b""))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""`volgraph serve` in a process of its own: to be killed, frozen, and started again on the same port."""
+"""Run `volgraph serve` in a subprocess that can be killed, frozen, and restarted on the same port."""
 
 import os
 import select
@@ -52,8 +52,10 @@ end-volume
 
 @attrs.define(eq=False)
 class Served:
-    """A running `volgraph serve`. `spec` is its volfile, with `{port}` where the port goes; 0, the first time, lets the
-    system choose, and the one that it chose is kept."""
+    """A `volgraph serve` process.
+
+    `spec` is its volfile, with a `{port}` placeholder. The first start picks a free port, and restarts reuse it.
+    """
 
     folder: Path
     name: str
@@ -63,11 +65,11 @@ class Served:
 
     @classmethod
     def brick(cls, directory: Path) -> "Served":
-        """Serves one directory as the volume `brick`."""
+        """Return a server that exports one directory as the volume `brick`."""
         return cls(directory.parent, directory.name, BRICK.replace("{directory}", str(directory)))
 
     def start(self) -> None:
-        """Returns when it serves."""
+        """Start the server, and wait until it listens."""
         spec = self.folder / f"{self.name}.vol"
         spec.write_text(self.spec.replace("{port}", str(self.port)))
         with (self.folder / f"{self.name}.log").open("ab") as log:
@@ -81,30 +83,30 @@ class Served:
         ready, _, _ = select.select([self.process.stdout], [], [], HANG_SECONDS)
         line = self.process.stdout.readline().decode() if ready else ""
         if not line.startswith("serving"):
-            raise RuntimeError(f"{self.name} does not serve: " + (self.folder / f"{self.name}.log").read_text())
+            raise RuntimeError(f"{self.name} did not start: " + (self.folder / f"{self.name}.log").read_text())
         return line
 
     def kill(self) -> None:
-        """End it at once, with nothing flushed or said."""
+        """Simulate a crash with SIGKILL."""
         if self.process is not None:
-            self._end(signal.SIGKILL)
+            self._terminate(signal.SIGKILL)
 
     def stop(self) -> None:
-        """End it in good order, or by force if that takes too long."""
+        """Send SIGTERM, and SIGKILL if the server does not exit in time."""
         if self.process is not None:
-            self._end(signal.SIGTERM)
+            self._terminate(signal.SIGTERM)
 
     def freeze(self) -> None:
-        """It says nothing any more, as a machine whose cable was pulled: its connections stay open."""
+        """Suspend the server. Its connections stay open but silent, as after a pulled cable."""
         assert self.process is not None
         os.kill(self.process.pid, signal.SIGSTOP)
-        os.waitpid(self.process.pid, os.WUNTRACED)  # not before it has really stopped
+        os.waitpid(self.process.pid, os.WUNTRACED)  # wait until it has stopped
 
     def thaw(self) -> None:
         assert self.process is not None
         os.kill(self.process.pid, signal.SIGCONT)
 
-    def _end(self, number: int) -> None:
+    def _terminate(self, number: int) -> None:
         process, self.process = self.process, None
         assert process is not None
         assert process.stdout is not None
@@ -128,12 +130,12 @@ class Served:
 
 
 def mirror_of(a: Served, b: Served) -> str:
-    """The spec of a mirror of two served directories."""
+    """Return the spec of a mirror of two served directories."""
     return MIRROR.format(a=a.port, b=b.port)
 
 
 def client(name: str, server: Served, volume: str = "brick", timeout: float = 42.0) -> Client:
-    """A volume that a server exports, `timeout` seconds of whose silence count as its death."""
+    """Return a client of an exported volume. `timeout` is its ping timeout."""
     return Client(
         name,
         remote_host="127.0.0.1",

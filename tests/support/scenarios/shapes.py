@@ -1,4 +1,4 @@
-"""The four shapes that a real tree is copied into, and what their bricks must hold together."""
+"""Four cluster topologies, each with a check of the contents of its bricks."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -23,8 +23,7 @@ Verdict = Callable[[Path, Contents], list[str]]
 
 @attrs.frozen
 class Shape:
-    """`wrong` says, of a folder with all brick directories, where they differ from each other or from what the tree
-    has become."""
+    """A topology. `violations(directory, expected)` compares its bricks with each other and with the expected tree."""
 
     bricks: tuple[str, ...]
     build: Callable[[Bricks], Translator]
@@ -54,35 +53,38 @@ def mirror_of_unifies(bricks: Bricks) -> Translator:
 # --- what must be equal ------------------------------------------------------------------------------------------
 
 
-def all_copies(names: str) -> Verdict:
-    """Every brick is a copy of the whole."""
+def full_replicas(names: str) -> Verdict:
+    """Return a check that each of these bricks holds the whole tree."""
 
     def wrong(folder: Path, expected: Contents) -> list[str]:
         first, *others = (contents(folder / name) for name in names)
         found = differences(without_gfids(first), expected)
         for other in others:
             found += differences(first, other)
-        return found + _marks(folder, names)
+        return found + _pending(folder, names)
 
     return wrong
 
 
-def wrong_in_unify_over_mirrors(folder: Path, expected: Contents) -> list[str]:
+def check_unify_over_mirrors(folder: Path, expected: Contents) -> list[str]:
     found: list[str] = []
     for one, other in ("ab", "cd", "mn"):
         found += differences(contents(folder / one), contents(folder / other))
-    found += _wrong_in_unify(folder, "ac", "m", expected)
-    return found + _marks(folder, "abcdmn")
+    found += _check_unify(folder, "ac", "m", expected)
+    return found + _pending(folder, "abcdmn")
 
 
-def wrong_in_mirror_of_unifies(folder: Path, expected: Contents) -> list[str]:
-    found = _wrong_in_unify(folder, "ab", "m", expected) + _wrong_in_unify(folder, "cd", "n", expected)
+def check_mirror_of_unifies(folder: Path, expected: Contents) -> list[str]:
+    found = _check_unify(folder, "ab", "m", expected) + _check_unify(folder, "cd", "n", expected)
     left, right = (spread(folder / name for name in names)[0] for names in ("ab", "cd"))
-    return found + differences(left, right) + _marks(folder, "abcdmn")
+    return found + differences(left, right) + _pending(folder, "abcdmn")
 
 
-def _wrong_in_unify(folder: Path, storage: str, namespace: str, expected: Contents) -> list[str]:
-    """Each file on one brick, each directory on all; the namespace has every name, and a directory's attributes."""
+def _check_unify(folder: Path, storage: str, namespace: str, expected: Contents) -> list[str]:
+    """Check that each file is on one brick and each directory on all.
+
+    The namespace must have every entry, and the attributes of directories.
+    """
     whole, found = spread(folder / name for name in storage)
     names = contents(folder / namespace)
     found += differences(entries(whole, xattrs=False), entries(names, xattrs=False))
@@ -94,13 +96,13 @@ def _wrong_in_unify(folder: Path, storage: str, namespace: str, expected: Conten
     return found + differences(without_gfids(whole), expected)
 
 
-def _marks(folder: Path, names: str) -> list[str]:
+def _pending(folder: Path, names: str) -> list[str]:
     return [mark for name in names for mark in marks(folder / name)]
 
 
 SHAPES = {
-    "mirror": Shape(tuple("ab"), mirror, all_copies("ab")),
-    "binary tree": Shape(tuple("abcd"), binary_tree, all_copies("abcd")),
-    "unify over mirrors": Shape(tuple("abcdmn"), unify_over_mirrors, wrong_in_unify_over_mirrors),
-    "mirror of unifies": Shape(tuple("abcdmn"), mirror_of_unifies, wrong_in_mirror_of_unifies),
+    "mirror": Shape(tuple("ab"), mirror, full_replicas("ab")),
+    "binary tree": Shape(tuple("abcd"), binary_tree, full_replicas("abcd")),
+    "unify over mirrors": Shape(tuple("abcdmn"), unify_over_mirrors, check_unify_over_mirrors),
+    "mirror of unifies": Shape(tuple("abcdmn"), mirror_of_unifies, check_mirror_of_unifies),
 }

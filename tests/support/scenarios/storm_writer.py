@@ -1,10 +1,10 @@
-"""A program that works on a mirror while the owners of its disks are killed.
+"""A client process that uses a mirror while the owners of its disks are killed.
 
     python -m tests.support.scenarios.storm_writer SPEC NAME SEED
 
-It writes, renames and removes files of its own, which it reads again at once; appends lines to a file that all writers
+It writes, renames and removes its own files, and reads them back immediately; appends lines to a file that all writers
 share; and counts in another one under a lock. It also forks children that outlive some owners. When its standard input
-ends, it says as JSON what it was promised.
+closes, it prints its acknowledged changes as JSON.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Promised:
     """The text of each file of this writer."""
     appended: list[str] = attrs.field(factory=list)
     in_doubt: list[str] = attrs.field(factory=list)
-    """Lines that may have been appended, as the program was told."""
+    """Lines whose append failed with an unknown outcome."""
     counted: list[int] = attrs.field(factory=list)
     children: int = 0
 
@@ -58,7 +58,7 @@ class Writer:
             self.promised.in_doubt.append(line)
 
     def count(self) -> None:
-        """A lock is lost with the owner. Then the file takes nothing more from this program."""
+        """Increment the counter. If the lock is lost with the owner, further calls on the open file fail."""
         try:
             with self.volume.open(COUNT, "r+b", buffering=0) as file, file.lock():
                 after = int(file.pread(8, 0)) + 1
@@ -98,7 +98,7 @@ class Writer:
         assert found == self.promised.files[path], f"{path}: {found[:20]} for {self.promised.files[path][:20]}"
 
     def fork(self) -> None:
-        """The child must hold nothing of its parent: neither locks nor connections."""
+        """Check that a forked child inherits neither locks nor connections."""
         self.promised.children += 1
         if os.fork():
             return

@@ -1,4 +1,4 @@
-"""A mirror of two folders, and programs that have it open in processes of their own."""
+"""A mirror of two directories, and subprocesses that have it open."""
 
 import subprocess
 import sys
@@ -36,7 +36,7 @@ with volgraph.open_sync(source) as vol:
 
 
 def write_mirror_spec(folder: Path) -> str:
-    """The path of the spec."""
+    """Create the bricks and the spec, and return the spec's path."""
     for name in "ab":
         (folder / name).mkdir(parents=True)
     (folder / "mirror.vol").write_text(SPEC)
@@ -44,18 +44,18 @@ def write_mirror_spec(folder: Path) -> str:
 
 
 class Program:
-    """Another process that has the volume open. It evaluates what it is told, until it is let go or killed."""
+    """A subprocess that has the volume open, and evaluates expressions until it is stopped."""
 
     def __init__(self, spec: str, before: str = "") -> None:
         command = [sys.executable, "-c", OWNER.format(before=before), spec]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        assert self._hear() == "open"
+        assert self._read_line() == "open"
 
     @property
     def pid(self) -> int:
         return self.process.pid
 
-    def _hear(self) -> str:
+    def _read_line(self) -> str:
         assert self.process.stdout is not None
         return self.process.stdout.readline().rstrip("\n")
 
@@ -63,20 +63,20 @@ class Program:
         assert self.process.stdin is not None
         self.process.stdin.write(expression + "\n")
         self.process.stdin.flush()
-        return self._hear()
+        return self._read_line()
 
     def kill(self) -> None:
         self.process.kill()
         self.process.wait()
 
     def end(self) -> int:
-        """Let it close the volume. Returns its exit status."""
+        """Make the process close the volume, and return its exit status."""
         assert self.process.stdin is not None
         self.process.stdin.close()
         return self.process.wait(HANG_SECONDS)
 
     def leave(self) -> None:
-        """Kill it if it still runs."""
+        """Kill the process if it is still running, and close its pipes."""
         if self.process.poll() is None:
             self.kill()
         for pipe in (self.process.stdin, self.process.stdout):

@@ -1,4 +1,4 @@
-"""Stacks of objects that several processes build alike, and the owner of their bricks."""
+"""Stacks that several processes build identically in Python, and helpers for the owner of their bricks."""
 
 import os
 import re
@@ -59,7 +59,7 @@ def with_password(directory):
 
 
 def built_by(factory):
-    """Return the `before` argument with which `scene.program` opens `factory(directory)`."""
+    """Return the `before` argument with which `client_process` opens `factory(directory)`."""
     return f"sys.path.append({str(ROOT)!r}); import {__name__} as stacks; source = stacks.{factory.__name__}(source)"
 
 

@@ -1,4 +1,4 @@
-"""A store of registers that need most of the disks. `without` plants a defect."""
+"""A key-value store that uses majority quorums. `without` plants a bug."""
 
 import random
 
@@ -11,7 +11,7 @@ class Quorum:
     without = ""
 
     def __init__(self, disks):
-        self.disks, self.most = disks, len(disks) // 2 + 1
+        self.disks, self.majority = disks, len(disks) // 2 + 1
 
     async def put(self, key, value):
         number, _, _ = max(await self.ask(self.read, key))
@@ -26,15 +26,15 @@ class Quorum:
         return newest[2] or None
 
     async def ask(self, call, *args):
-        """The first answers of most disks."""
-        answers, enough = [], anyio.Event()
+        """Call all disks, and return the first replies of a majority."""
+        replies, enough = [], anyio.Event()
 
         async def one(disk):
             try:
-                answers.append(await call(disk, *args))
+                replies.append(await call(disk, *args))
             except OSError:
                 return
-            if len(answers) == self.most:
+            if len(replies) == self.majority:
                 enough.set()
 
         with anyio.move_on_after(20):
@@ -43,12 +43,12 @@ class Quorum:
                     tasks.start_soon(one, disk)
                 await enough.wait()
                 tasks.cancel_scope.cancel()
-        if len(answers) < self.most:
+        if len(replies) < self.majority:
             raise OSError("too few disks answer")
-        return answers
+        return replies
 
     async def read(self, disk, key):
-        """The newest version: number, id, value."""
+        """Return the newest version as (number, id, value)."""
         versions = [name.split(".")[1:] for name in await disk.listdir("/") if name.startswith(f"{key}.")]
         if not versions:
             return NOTHING
@@ -56,7 +56,7 @@ class Quorum:
         return number, id, await disk.read_bytes(f"{key}.{number}.{id}")
 
     async def write(self, disk, key, version):
-        """Each version is a file: two clients that replace one file could undo each other's work."""
+        """Store each version in its own file, since two clients that replace one file could undo each other's write."""
         number, id, value = version
         new = f"new-{random.getrandbits(60)}"
         async with disk.open(new, "wb") as file:

@@ -9,7 +9,7 @@ from volgraph.testing.runtime.transcript import note
 
 
 def racing(order: list[int]) -> Callable[[], Coroutine[Any, Any, None]]:
-    """Ten tasks that are ready at the same times, over and over."""
+    """Return a main function with ten tasks that repeatedly become ready at the same time."""
 
     async def one(number: int) -> None:
         for _ in range(5):

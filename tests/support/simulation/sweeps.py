@@ -31,10 +31,9 @@ REPLACE = RENAMES_WITHIN[1]
 EACH_KIND = (WRITEV, SETATTR, CREATE, UNLINK, REPLACE, MKDIR)
 """One change of each kind: data, metadata, create, unlink, rename and directory."""
 WITHOUT_STRICT_READS = tuple(name for name in INVARIANTS if name != "monotonic-reads")
-"""While an answer is owed, a change that failed may be seen by one client and not by the next: only with strict reads
-what was read once is never unread."""
+"""While a reply is outstanding, one client may see a failed change and the next may not, unless reads are strict."""
 AN_UNLOCK_IS_NEVER_REFUSED = {**EVERYWHERE, Phase.UNLOCK: (OK, REQUEST_LOST, REPLY_LOST)}
-"""The lock would stay, and what another level locks next would wait for it for ever."""
+"""A refused unlock would leave the lock held, and the next lock of another level would block forever."""
 
 
 Budgets = Mapping[int | None, Sequence[Operation]]
@@ -62,7 +61,7 @@ def sweeps(budget: str, *, ci: Budgets, soak: Budgets) -> pytest.MarkDecorator:
 
 
 def nothing_broken(report: SweepReport) -> None:
-    print(report)  # the counts, for who runs it with -s
+    print(report)  # shows the counts under `pytest -s`
 
     assert not report.violations, str(report)
     assert report.acked > 0
@@ -73,9 +72,9 @@ def late(
     copies: int,
     quorum: str = "none",
     fates: Mapping[Phase, Sequence[Fate]] = LATE_TOO,
-    **how: Any,
+    **options: Any,
 ) -> SweepReport:
-    """Answers may be late, and the replicator does not wait for them."""
+    """Sweep with late replies, on a mirror that does not wait for stragglers."""
     needed = any_child if quorum == "none" else Majority(copies)
     replicate = partial(impatient, quorum=quorum)
-    return sweep(replicate, operation, copies, quorum=needed, fates=fates, invariants=WITHOUT_STRICT_READS, **how)
+    return sweep(replicate, operation, copies, quorum=needed, fates=fates, invariants=WITHOUT_STRICT_READS, **options)

@@ -69,16 +69,16 @@ def an_inner_mirror_vouches_only_if_all_its_replicas_do(leaf):
         async with served_tree(2) as tree:
             await put(tree.vol, "/log")
             inner, name = tree.nodes["n0"], Loc(parent=ROOT_GFID, name=b"log")
-            gfid, asking = (await inner.lookup(Call(), name)).iatt.gfid, Call(pid=-1, xdata={DRIFT_KEY: 1})
+            gfid, query = (await inner.lookup(Call(), name)).iatt.gfid, Call(pid=-1, xdata={DRIFT_KEY: 1})
 
-            async def answers():
-                replies = inner.stat(asking, Loc(gfid)), inner.fstat(asking, Fd(gfid)), inner.lookup(asking, name)
+            async def drift_values():
+                replies = inner.stat(query, Loc(gfid)), inner.fstat(query, Fd(gfid)), inner.lookup(query, name)
                 return [((await reply).xdata or {}).get(DRIFT_KEY) for reply in replies]
 
-            assert await answers() == [UNCHANGED] * 3
+            assert await drift_values() == [UNCHANGED] * 3
             await anyio.sleep(10)
             await edit_out_of_band(tree.nodes[leaf], b"log")
-            assert await answers() == [None] * 3
+            assert await drift_values() == [None] * 3
 
     run(main, seed=1)
 

@@ -1,4 +1,4 @@
-"""A brick on a directory, with short ways to fill it and to look at it."""
+"""Start a posix brick, with shortcuts to populate and inspect it."""
 
 import itertools
 import os
@@ -23,7 +23,7 @@ def _trusted_works() -> bool:
 
 AS_ROOT = os.geteuid() == 0
 MODES = ("xattr", "sidecar") if _trusted_works() else ("sidecar",)
-"""The kinds of metadata that can be tested here. An ordinary user has only the sidecar."""
+"""The metadata modes that can be tested here. An unprivileged user has only the sidecar."""
 
 needs_xattrs = pytest.mark.skipif("xattr" not in MODES, reason="NOT RUN: metadata in trusted.* xattrs (needs root)")
 in_both_modes = pytest.mark.parametrize("mode", [pytest.param("xattr", marks=needs_xattrs), "sidecar"])
@@ -33,7 +33,7 @@ _numbers = itertools.count(1)
 
 
 class Hand:
-    """A started brick and what a test does with it."""
+    """A running posix brick, with shortcuts for common fops."""
 
     def __init__(self, brick: Posix, directory: Path) -> None:
         self.brick = brick

@@ -17,14 +17,14 @@ _renameat2 = ctypes.CDLL(None, use_errno=True).renameat2
 
 
 def exchange(one: Path, other: Path) -> None:
-    """Exchange two names of the disk in one step."""
+    """Swap two directory entries atomically."""
     if _renameat2(AT_FDCWD, os.fsencode(one), AT_FDCWD, os.fsencode(other), RENAME_EXCHANGE):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(one))
 
 
-def make_canary(above: Path) -> Path:
-    """A tree outside, with the names that the tree inside has, and contents that would betray it."""
-    canary = above / "outside"
+def make_canary(parent: Path) -> Path:
+    """Create a tree outside the brick, with the same names as the one inside and recognizable contents."""
+    canary = parent / "outside"
     for folder in (canary, canary / "s"):
         folder.mkdir()
         for name in ("f", "g", "CANARY-name"):
@@ -38,7 +38,7 @@ def make_canary(above: Path) -> Path:
 
 
 def picture(canary: Path) -> dict[str, Any]:
-    """Everything in the tree that a fop could change."""
+    """Return everything in the tree that a fop could change."""
     seen = {}
     for path in sorted([canary, *canary.rglob("*")]):
         st = path.lstat()
@@ -58,7 +58,7 @@ while True:
     for one, other in zip(names[::2], names[1::2]):
         count += not swap(-100, one, -100, other, 2)
 """
-"""A program that exchanges pairs of names, again and again. When it is told to end, it prints how often."""
+"""A script that swaps pairs of entries in a loop. On SIGTERM it prints the number of swaps."""
 
 DANCES = """
 import os, signal, sys
@@ -74,12 +74,12 @@ while True:
             except OSError:
                 pass
 """
-"""The same by renames, so that there are moments in which a name does not exist."""
+"""The same with plain renames, so that an entry is sometimes missing."""
 
 
 @contextmanager
 def swapping(program: str, *paths: Path) -> Iterator[list[int]]:
-    """The program runs during the block. After it, the list has the number of swaps."""
+    """Run a swap script during the block. Afterwards, the yielded list holds the number of swaps."""
     swaps: list[int] = []
     with subprocess.Popen(
         [sys.executable, "-c", program, *map(str, paths)], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True

@@ -1,4 +1,4 @@
-"""Record the system calls of a brick, or kill its process at one of them."""
+"""Record the system calls of a brick, and simulate an unclean shutdown."""
 
 import errno
 import os
@@ -11,7 +11,7 @@ from volgraph.graph.runtime.syscalls import Disk
 
 
 class Watched(Disk):
-    """Notes the calls that sync and list; `refused` fails."""
+    """Records sync and scandir calls. The call named by `refused` fails with EIO."""
 
     def __init__(self) -> None:
         self.calls: list[str] = []

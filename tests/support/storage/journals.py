@@ -27,14 +27,14 @@ from volgraph.translators.storage.memory import MemoryStore
 KINDS = ["memory", *MODES, "served", "unify"]
 KEY_B, KEY_C = "trusted.afr.mirror-b", "trusted.afr.mirror-c"
 B, C = replica_tag(KEY_B), replica_tag(KEY_C)
-"""The copies that miss changes. B comes first in a record."""
+"""The tags of the replicas that miss changes. B sorts first in a journal."""
 UP, DOWN, ZERO = b"\0\0\0\1" + bytes(8), b"\xff\xff\xff\xff" + bytes(8), bytes(12)
 OLD, NEW = PreImage(Gfid(b"o" * 16), 5, 7_000_000), PreImage(Gfid(b"n" * 16), 6, 8_000_000)
 
 
 @attrs.define(eq=False)
 class Disk:
-    """The disk or the stores on which a brick of one kind is started, more than once."""
+    """The storage of one kind of brick, which persists across restarts."""
 
     kind: str
     folder: Path
@@ -57,7 +57,7 @@ class Disk:
 
 
 class Hand(FopBench):
-    """A brick, with the calls that replication makes for its record."""
+    """A brick, with the calls that afr uses for its journal."""
 
     async def count(self, gfid: Gfid, values: Mapping[str, bytes], *missed: MissedChange, uid: int = 0) -> None:
         call = Call(uid=uid, xdata={MISSED_KEY: pack(missed)} if missed else None)
@@ -77,10 +77,10 @@ class Hand(FopBench):
     async def record(self, gfid: Gfid) -> list[MissedChange]:
         return [entry for page in await self.pages(gfid) for entry in unpack(page)]
 
-    async def forget(self, gfid: Gfid, *copy: str) -> int:
-        """Forget entries, call by call. Returns the number of calls."""
-        for pieces in itertools.count(1):
+    async def forget(self, gfid: Gfid, *replica: str) -> int:
+        """Remove journal entries, and return the number of calls that this took."""
+        for calls in itertools.count(1):
             with suppress(BlockingIOError):  # some entries are left
-                await self.top.removexattr(Call(xdata={MISSED_KEY: part_of(gfid, *copy)}), ROOT_LOC, MISSED_KEY)
-                return pieces
+                await self.top.removexattr(Call(xdata={MISSED_KEY: part_of(gfid, *replica)}), ROOT_LOC, MISSED_KEY)
+                return calls
         raise AssertionError

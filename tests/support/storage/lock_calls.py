@@ -1,4 +1,4 @@
-"""Short functions that send requests to a lock table and check the answers."""
+"""Shortcuts that send requests to a lock table and check the replies."""
 
 from collections.abc import Callable
 
@@ -55,8 +55,8 @@ def entrylk(
     return table.entrylk(call, domain, DIRECTORY, name, command, type)
 
 
-def waits(answer: object) -> bool:
-    return isinstance(answer, ReplyFuture) and not answer.settled
+def waits(reply: object) -> bool:
+    return isinstance(reply, ReplyFuture) and not reply.settled
 
 
 def refused(code: int, fop: Callable[..., object], *args: object, **kwargs: object) -> None:
@@ -65,10 +65,10 @@ def refused(code: int, fop: Callable[..., object], *args: object, **kwargs: obje
     assert caught.value.errno == code
 
 
-def rejected(answer: object, code: int) -> bool:
-    assert isinstance(answer, ReplyFuture)
-    if not answer.settled:
+def rejected(reply: object, code: int) -> bool:
+    assert isinstance(reply, ReplyFuture)
+    if not reply.settled:
         return False
     with pytest.raises(OSError) as caught:
-        answer.result()
+        reply.result()
     return caught.value.errno == code

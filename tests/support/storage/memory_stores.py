@@ -1,4 +1,4 @@
-"""The disks of bricks in memory: opened, and copied."""
+"""Open and copy the stores of memory bricks."""
 
 import pickle
 from collections.abc import AsyncIterator
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 def copied(stores: T) -> T:
-    """As `copy.deepcopy`, in a third of the time."""
+    """Like `copy.deepcopy`, but three times as fast."""
     copies: T = pickle.loads(pickle.dumps(stores))
     return copies
 

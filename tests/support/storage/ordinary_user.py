@@ -1,5 +1,4 @@
-"""Work done as an ordinary user. If the tests run as root, a child process does it that has become the user
-`nobody`."""
+"""Run code as an unprivileged user. Under root, it runs in a child process as `nobody`."""
 
 import os
 import pwd
@@ -16,15 +15,17 @@ from tests.support.storage.bricks import AS_ROOT
 USER = pwd.getpwnam("nobody") if AS_ROOT else pwd.getpwuid(os.geteuid())
 
 IN_MEMORY = Path("/dev/shm") if os.access("/dev/shm", os.W_OK) else None
-"""A folder in which fsync costs nothing, or None."""
+"""A directory in which fsync costs nothing, or None."""
 
-TOLD_BYTES_MAX = 16_000
+REPORT_BYTES_MAX = 16_000
 
 
 @contextmanager
 def users_folder(above: Path | None = None) -> Iterator[Path]:
-    """A new directory that belongs to the ordinary user, who can reach it. The folder of pytest would not do: each run
-    of pytest that begins shuts it again."""
+    """Yield a new directory that the unprivileged user owns and can reach.
+
+    `tmp_path` would not do, because each new pytest run makes its parent private again.
+    """
     with TemporaryDirectory(prefix="volgraph-", dir=above, ignore_cleanup_errors=True) as name:
         folder = Path(name).resolve()
         for parent in folder.parents:
@@ -35,14 +36,16 @@ def users_folder(above: Path | None = None) -> Iterator[Path]:
 
 
 def as_user(backend: str, scenario: Callable[[Path], Awaitable[None]], directory: Path) -> None:
-    """Run a scenario as the ordinary user. An error in it fails the test."""
+    """Run a scenario as the unprivileged user. An error in it fails the test."""
     anyio.run(anyio.sleep, 0, backend=backend)  # loads modules that the child may not be able to read
     in_a_process_of_its_own(lambda: str(anyio.run(scenario, directory, backend=backend)))
 
 
 def in_a_process_of_its_own(work: Callable[[], str]) -> str:
-    """Do `work` as the ordinary user and return its result. An error in it fails the test. `work` must not import
-    modules that are not loaded yet: the ordinary user cannot read all files that root can."""
+    """Return `work()`, run as the unprivileged user. An error in it fails the test.
+
+    `work` must not import new modules, which that user may be unable to read.
+    """
     if not AS_ROOT:
         return work()
     reading, writing = os.pipe()
@@ -53,16 +56,16 @@ def in_a_process_of_its_own(work: Callable[[], str]) -> str:
             os.setgroups([])
             os.setgid(USER.pw_gid)
             os.setuid(USER.pw_uid)
-            told = "+" + work()
+            report = "+" + work()
         except BaseException:
-            told = "-" + traceback.format_exc()
+            report = "-" + traceback.format_exc()
         try:
-            os.write(writing, told[:1].encode() + told[1:][-TOLD_BYTES_MAX:].encode(errors="replace"))
+            os.write(writing, report[:1].encode() + report[1:][-REPORT_BYTES_MAX:].encode(errors="replace"))
         finally:
             os._exit(0)
     os.close(writing)
-    with os.fdopen(reading, errors="replace") as said:
-        told = said.read()
+    with os.fdopen(reading, errors="replace") as pipe:
+        report = pipe.read()
     os.waitpid(child, 0)
-    assert told[:1] == "+", told[1:] or "the child ended without a word"
-    return told[1:]
+    assert report[:1] == "+", report[1:] or "the child exited without a result"
+    return report[1:]

@@ -1,5 +1,7 @@
-"""The rights of an ordinary user, as the kernel judges them: a generated table of scenes and operations. A forked
-process gives up root and tries them on a plain directory. No expected verdict is written down by hand."""
+"""A generated table of permission cases, with the kernel as the oracle.
+
+A forked process drops root and runs each operation on a plain directory, which gives the expected result.
+"""
 
 import errno
 import itertools
@@ -21,7 +23,7 @@ TRUSTED, SECURITY, USER = "trusted.a", "security.a", "user.a"
 
 
 class Thing(NamedTuple):
-    """One object of a scene. `acl`: (tag, id, rights) of named entries, with a mask of the mode's group bits."""
+    """The permissions of one object. `acl` has (tag, id, rights) of named entries; the mask is the group bits."""
 
     owner: int
     group: int
@@ -44,8 +46,10 @@ class Thing(NamedTuple):
 
 
 class Case(NamedTuple):
-    """`d` is a directory with the file `d/f` and the directory `d/s`. `e` is another directory, in which the caller may
-    do everything. Its `e/g` and `e/t` belong to a stranger."""
+    """An operation, with the permissions of the directory `d`, the file `d/f` and the directory `d/s`.
+
+    The caller has full access to another directory, `e`, whose entries `e/g` and `e/t` belong to another user.
+    """
 
     d: Thing
     f: Thing
@@ -82,11 +86,11 @@ def things() -> Iterator[Thing]:
 # --- what the caller tries: by path, for the kernel ------------------------------------------------------------------
 
 
-def _opened(path: str, flags: int) -> None:
+def _open(path: str, flags: int) -> None:
     os.close(os.open(path, flags))
 
 
-def _written(path: str) -> None:
+def _write(path: str) -> None:
     fd = os.open(path, os.O_WRONLY)
     try:
         os.pwrite(fd, b"x", 0)
@@ -94,7 +98,7 @@ def _written(path: str) -> None:
         os.close(fd)
 
 
-def _may(path: str, mask: int) -> None:
+def _access(path: str, mask: int) -> None:
     if not os.access(path, mask):
         raise PermissionError(errno.EACCES, path)
 
@@ -102,17 +106,17 @@ def _may(path: str, mask: int) -> None:
 LIST = acls.packed([acls.AclEntry(tag, rights) for tag, rights in ((1, 6), (4, 4), (0x20, 4))])
 
 ON_AN_OBJECT: dict[str, Callable[[str], object]] = {
-    "open to read": lambda path: _opened(path, os.O_RDONLY),
-    "open to write": lambda path: _opened(path, os.O_WRONLY),
-    "open for both": lambda path: _opened(path, os.O_RDWR),
-    "open and empty": lambda path: _opened(path, os.O_WRONLY | os.O_TRUNC),
-    "open without access time": lambda path: _opened(path, os.O_RDONLY | os.O_NOATIME),
-    "write": _written,
+    "open to read": lambda path: _open(path, os.O_RDONLY),
+    "open to write": lambda path: _open(path, os.O_WRONLY),
+    "open for both": lambda path: _open(path, os.O_RDWR),
+    "open and empty": lambda path: _open(path, os.O_WRONLY | os.O_TRUNC),
+    "open without access time": lambda path: _open(path, os.O_RDONLY | os.O_NOATIME),
+    "write": _write,
     "truncate": lambda path: os.truncate(path, 1),
-    "may read": lambda path: _may(path, 4),
-    "may write": lambda path: _may(path, 2),
-    "may execute": lambda path: _may(path, 1),
-    "may all": lambda path: _may(path, 7),
+    "may read": lambda path: _access(path, 4),
+    "may write": lambda path: _access(path, 2),
+    "may execute": lambda path: _access(path, 1),
+    "may all": lambda path: _access(path, 7),
     "chmod": lambda path: os.chmod(path, 0o640),
     "chmod with set-group-id": lambda path: os.chmod(path, 0o2770),
     "chown to itself": lambda path: os.chown(path, CALLER, -1),
@@ -165,37 +169,37 @@ IN_A_DIRECTORY: dict[str, Callable[[str], object]] = {
 }
 
 
-def _set_so(name: str, value: str) -> bool:
+def _sysctl_is(name: str, value: str) -> bool:
     return Path("/proc/sys/fs", name).read_text(encoding="ascii").strip() == value
 
 
 def cases(count: int | None, seed: int = 1) -> list[Case]:
-    """A random choice of cases, or all for None. Cases that depend on uncommon settings of the machine are left out."""
+    """Return `count` random cases, or all for None. Omit those that a non-default sysctl would affect."""
     drawn = list(_all_cases())
-    if not _set_so("protected_hardlinks", "1"):
+    if not _sysctl_is("protected_hardlinks", "1"):
         drawn = [case for case in drawn if not case.operation.startswith("link")]
-    if not _set_so("protected_regular", "0"):
+    if not _sysctl_is("protected_regular", "0"):
         drawn = [case for case in drawn if case.operation != "create over" or not case.d.mode & stat.S_ISVTX]
     return drawn if count is None else random.Random(seed).sample(drawn, count)
 
 
 def _all_cases() -> Iterator[Case]:
-    for thing in things():
+    for permissions in things():
         for operation in ON_AN_OBJECT:
-            yield Case(OPEN, thing, PLAIN, f"file: {operation}")
+            yield Case(OPEN, permissions, PLAIN, f"file: {operation}")
             if operation not in FILES_ALONE:
-                yield Case(OPEN, PLAIN, thing, f"directory: {operation}")
+                yield Case(OPEN, PLAIN, permissions, f"directory: {operation}")
         for operation in IN_A_DIRECTORY:
             if operation.startswith("link out"):
-                yield Case(OPEN, thing, PLAIN, operation)
+                yield Case(OPEN, permissions, PLAIN, operation)
             for inside in (PLAIN, Thing(CALLER, GROUP, 0o755), Thing(STRANGER, FOREIGN_GROUP, 0o777)):
-                yield Case(thing, inside, inside, operation)
+                yield Case(permissions, inside, inside, operation)
 
 
 # --- the kernel's verdicts -------------------------------------------------------------------------------------------
 
 State = dict[str, tuple[int, int, int]]
-"""For every name of a scene: mode with type, owner, group."""
+"""The mode (with the file type), owner and group of every path of a case."""
 
 
 class Verdict(NamedTuple):
@@ -204,7 +208,7 @@ class Verdict(NamedTuple):
 
 
 def kernel_verdicts(base: Path, table: list[Case]) -> list[Verdict]:
-    """Needs root, and a file system with access control lists."""
+    """Run the cases on a plain directory. This needs root, and a file system with ACLs."""
     base.chmod(0o755)
     for number, case in enumerate(table):
         _build(base / f"{number}", case)
@@ -217,21 +221,28 @@ def _build(at: Path, case: Case) -> None:
         (at / directory).mkdir()
     for file in ("d/f", "e/g"):
         (at / file).write_bytes(b"0123456789")
-    for path, thing in (("d/f", case.f), ("d/s", case.s), ("e/g", PLAIN), ("e/t", PLAIN), ("e", OPEN), ("d", case.d)):
+    for path, permissions in (
+        ("d/f", case.f),
+        ("d/s", case.s),
+        ("e/g", PLAIN),
+        ("e/t", PLAIN),
+        ("e", OPEN),
+        ("d", case.d),
+    ):
         os.setxattr(at / path, USER, b"1")
         os.setxattr(at / path, TRUSTED, b"1")
-        os.chown(at / path, thing.owner, thing.group)
-        os.chmod(at / path, thing.mode)
-        value = thing.access_list()
+        os.chown(at / path, permissions.owner, permissions.group)
+        os.chmod(at / path, permissions.mode)
+        value = permissions.access_list()
         if value is not None:
             os.setxattr(at / path, acls.ACCESS, value)
 
 
 def _as_caller(base: Path, table: list[Case]) -> list[str]:
-    """Try each operation in a process of the caller's own."""
+    """Run each operation in a child process with the caller's credentials, and return the errors."""
     reading, writing = os.pipe()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # about threads: the child needs no lock of theirs
+        warnings.simplefilter("ignore", DeprecationWarning)  # the child takes no lock of another thread
         child = os.fork()
     if child == 0:
         code = 1

@@ -1,4 +1,4 @@
-"""Every fop of a brick as a case for a sweep: how it is called, and how to see that it was done."""
+"""A sweep case for every fop of a posix brick: the call, and a check of its effect."""
 
 import errno
 import os
@@ -35,7 +35,7 @@ MARK = "trusted.afr.other"
 
 @attrs.define(eq=False)
 class World(Hand):
-    """A brick with one of everything, and two open files."""
+    """A brick with one object of each type, an open file and an open directory."""
 
     brick: Posix
     directory: Path
@@ -45,7 +45,7 @@ class World(Hand):
     fd: Fd = attrs.field(init=False)
     dir_fd: Fd = attrs.field(init=False)
     new: Gfid = attrs.field(init=False)
-    """The gfid for an object that a fop makes. Callers use another one when they try again."""
+    """The gfid for an object that a fop creates. A retry uses a different one."""
 
     async def fill(self) -> None:
         self.d = await self.dir(b"d")
@@ -82,7 +82,7 @@ def at(parent: Gfid, name: bytes) -> Loc:
 
 @attrs.frozen
 class Case:
-    """A fop: how it is called, the errnos of a second call, and how to see that it was done."""
+    """A fop's call, the errnos allowed when it is repeated, and a check of its effect."""
 
     act: Callable[[World], Awaitable[Any]]
     done_before: frozenset[int] = frozenset()
@@ -111,28 +111,28 @@ def reads(name: str, act: Callable[[World], Awaitable[Any]]) -> None:
 
 
 def stands(path: str) -> Callable[[World], Awaitable[object]]:
-    async def true(w: World) -> object:
+    async def check(w: World) -> object:
         return os.path.lexists(w.directory / path)
 
-    return true
+    return check
 
 
 def gone(path: str) -> Callable[[World], Awaitable[object]]:
-    async def true(w: World) -> object:
+    async def check(w: World) -> object:
         return not os.path.lexists(w.directory / path)
 
-    return true
+    return check
 
 
 def holds(path: str, start: bytes) -> Callable[[World], Awaitable[object]]:
-    async def true(w: World) -> object:
+    async def check(w: World) -> object:
         return (w.directory / path).read_bytes().startswith(start)
 
-    return true
+    return check
 
 
 async def made_whole(w: World) -> object:
-    """A new object has its gfid and its attributes, and its mark is listed."""
+    """Return whether the new object has its gfid and xattrs, and is in the heal index."""
     if (await w.brick.lookup(Call(xdata={"user.made": 1}), Loc(w.new))).xdata not in ({"user.made": b"so"}, None):
         return False
     marked = (await w.brick.getxattr(Call(), Loc(w.new), MARK)).values[MARK] == ONE
@@ -151,7 +151,7 @@ async def missed(w: World, gfid: Gfid, *names: bytes) -> None:
 
 
 async def counted(w: World) -> object:
-    """With a full disk the names may be missing, but never the count."""
+    """Return whether the counter is set. A full disk may lose the journal entries, but never the counter."""
     return (await w.brick.getxattr(Call(), Loc(w.d), MARK)).values[MARK][3] >= 1
 
 

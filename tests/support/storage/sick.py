@@ -1,4 +1,4 @@
-"""Sick disks below a brick, and functions that wait for the effect."""
+"""Helpers for tests of bricks on failing, slow and hanging disks."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
@@ -30,27 +30,27 @@ def seams_with(disk: Disk) -> Seams:
 
 
 class SlowPool(Pool):
-    """A blocking seam that starts no call before the test says so."""
+    """A blocking pool that holds all calls until `resume`."""
 
     def __init__(self) -> None:
         super().__init__()
         self.kept: list[tuple[ReplyFuture[Any], Callable[..., Any], tuple[object, ...]]] = []
-        self._goes = False
+        self._resumed = False
 
     def alone(self, threads: int = 1) -> "SlowPool":
         return self
 
     def run(self, call: Callable[..., R], *args: object) -> Awaitable[R]:
-        if self._goes:
+        if self._resumed:
             return super().run(call, *args)
-        coming: ReplyFuture[R] = ReplyFuture()
-        self.kept.append((coming, call, args))
-        return coming
+        future: ReplyFuture[R] = ReplyFuture()
+        self.kept.append((future, call, args))
+        return future
 
     def go_on(self) -> None:
-        self._goes = True
-        for coming, call, args in self.kept:
-            coming.resolve(call(*args))
+        self._resumed = True
+        for future, call, args in self.kept:
+            future.resolve(call(*args))
 
 
 async def told(node: Translator, state: State) -> None:
@@ -64,24 +64,24 @@ async def hangs(disk: HangingDisk, count: int = 1) -> None:
     assert await anyio.to_thread.run_sync(disk.wait_for, count, HANG_SECONDS)
 
 
-async def outcome(into: list[object], answer: Callable[[], Awaitable[object]]) -> None:
-    """Put the outcome of a fop into a list: its reply or its errno."""
+async def outcome(into: list[object], fop: Callable[[], Awaitable[object]]) -> None:
+    """Append the reply or the errno of a fop to a list."""
     try:
         with anyio.fail_after(SECONDS):
-            into.append(await answer())
+            into.append(await fop())
     except OSError as error:
         into.append(error.errno)
 
 
-async def outcomes(answers: Iterable[Awaitable[object]]) -> list[object]:
-    came: list[object] = []
-    for answer in answers:
-        await outcome(came, partial(_itself, answer))
-    return came
+async def outcomes(fops: Iterable[Awaitable[object]]) -> list[object]:
+    results: list[object] = []
+    for fop in fops:
+        await outcome(results, partial(_identity, fop))
+    return results
 
 
-def _itself(answer: Awaitable[object]) -> Awaitable[object]:
-    return answer
+def _identity(fop: Awaitable[object]) -> Awaitable[object]:
+    return fop
 
 
 @asynccontextmanager

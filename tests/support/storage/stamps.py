@@ -31,5 +31,5 @@ async def old_file(brick: Translator, call: Call = MIRROR, size: int = 4) -> Non
 
 async def drift(brick: Translator) -> object:
     replies = await brick.stat(ASK, Loc(GFID)), await brick.fstat(ASK, Fd(GFID)), await brick.lookup(ASK, NAME)
-    (answer,) = {(reply.xdata or {}).get(DRIFT_KEY) for reply in replies}
-    return answer
+    (value,) = {(reply.xdata or {}).get(DRIFT_KEY) for reply in replies}
+    return value
