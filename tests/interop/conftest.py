@@ -1,4 +1,4 @@
-"""Interop tests start real programs, each its own; and a summary names what could not run."""
+"""Fixtures that start real servers, and a summary of the tests that could not run."""
 
 import signal
 from collections.abc import Iterator
@@ -12,9 +12,9 @@ from tests.support.gluster.real_gluster import Gluster
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _end_in_order_on_sigterm() -> Iterator[None]:
-    """A run that is told to end still ends the programs that its tests started."""
-    before = signal.signal(signal.SIGTERM, lambda *_: pytest.exit("told to end", 128 + signal.SIGTERM))
+def _tear_down_on_sigterm() -> Iterator[None]:
+    """On SIGTERM, run the teardowns, so that the processes started by tests are stopped."""
+    before = signal.signal(signal.SIGTERM, lambda *_: pytest.exit("received SIGTERM", 128 + signal.SIGTERM))
     yield
     signal.signal(signal.SIGTERM, before)
 
@@ -32,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """One line for each program that a skipped test asked for."""
+    """Print one line for each missing prerequisite."""
     skipped = terminalreporter.stats.get("skipped", [])
     reasons = {report.longrepr[2].removeprefix("Skipped: ") for report in skipped}
     for reason in sorted(reasons):

@@ -1,4 +1,4 @@
-"""Replica 3 with an arbiter, made by a real glusterd: the third brick has every name, and no bytes."""
+"""Replica 3 with an arbiter, created by a real glusterd: the third brick has every entry but no data."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def with_arbiter(cluster: Cluster, name: str, healer: str = "volgraph") -> Volum
 
 
 def is_healed(volume: Volume) -> bool:
-    """The two bricks with bytes are equal, and the arbiter has the same names."""
+    """Return whether the two data bricks are equal, and the arbiter has the same entries."""
     *full, arbiter = (without_links(contents(brick)) for brick in volume.bricks)
     return not unequal(volume.bricks[:2]) and not marks(volume.bricks[2]) and arbiter.keys() == full[0].keys()
 
@@ -35,7 +35,7 @@ def bytes_on(brick: Path) -> int:
     return sum(path.stat().st_size for path in brick.rglob("*") if path.is_file() and ".glusterfs" not in path.parts)
 
 
-def test_each_reads_all_that_the_other_has_written(cluster: Cluster, tmp_path: Path) -> None:
+def test_volgraph_and_glusterfs_share_files_on_arbiter_volume(cluster: Cluster, tmp_path: Path) -> None:
     volume = with_arbiter(cluster, "photos")
     (plain := tmp_path / "plain").mkdir()
     in_child(fill_a_little, plain)
@@ -58,16 +58,17 @@ def test_each_reads_all_that_the_other_has_written(cluster: Cluster, tmp_path: P
 
 
 @pytest.mark.parametrize(
-    ("healer", "away"), [("volgraph", BRICK), ("volgraph", ARBITER), ("glustershd", BRICK), soak("glustershd", ARBITER)]
+    ("healer", "killed"),
+    [("volgraph", BRICK), ("volgraph", ARBITER), ("glustershd", BRICK), soak("glustershd", ARBITER)],
 )
-def test_a_brick_that_is_killed_in_the_middle_is_healed(cluster: Cluster, healer: str, away: int) -> None:
-    volume = with_arbiter(cluster, f"by-{healer}-{away}", healer)
+def test_killed_data_or_arbiter_brick_is_healed(cluster: Cluster, healer: str, killed: int) -> None:
+    volume = with_arbiter(cluster, f"by-{healer}-{killed}", healer)
     with volgraph.open_sync(volume.url) as vol:
         vol.mkdir("/d")
         for number in range(20):
             vol.write_bytes(f"/d/{number}", b"first")
             if number == 10:
-                volume.kill_brick(away)
+                volume.kill_brick(killed)
         for number in range(5):
             vol.write_bytes(f"/d/{number}", b"changed")
         vol.rename("/d/7", "/d/moved")
@@ -86,7 +87,7 @@ def test_a_brick_that_is_killed_in_the_middle_is_healed(cluster: Cluster, healer
         assert vol.read_bytes("/d/3") == b"changed"
 
 
-def test_old_bytes_are_not_read_when_only_the_arbiter_knows(cluster: Cluster) -> None:
+def test_stale_data_is_refused_when_only_arbiter_blames_it(cluster: Cluster) -> None:
     volume = with_arbiter(cluster, "knowing")
     with volgraph.open_sync(volume.url) as vol:
         vol.write_bytes("/f", b"old")
@@ -97,9 +98,9 @@ def test_old_bytes_are_not_read_when_only_the_arbiter_knows(cluster: Cluster) ->
     volume.kill_brick(1)
 
     with volgraph.open_sync(volume.url) as vol:
-        for ask in (vol.read_bytes, vol.stat):
+        for call in (vol.read_bytes, vol.stat):
             with pytest.raises(OSError) as caught:
-                ask("/f")
+                call("/f")
             assert caught.value.errno == errno.ENOTCONN
         assert vol.listdir("/") == ["f"]
     assert (volume.bricks[0] / "f").read_bytes() == b"old"

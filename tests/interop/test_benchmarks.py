@@ -9,7 +9,7 @@ from tests.support.benchmarks import quick_run
 from tests.support.gluster.real_gluster import require_fuse
 
 
-def test_beside_a_real_glusterfs_every_row_has_its_peer(tmp_path: Path) -> None:
+def test_wire_and_path_benchmarks_report_ratio_to_glusterfs(tmp_path: Path) -> None:
     others = ["names", "afr beside GlusterFS", "paths", "served paths"]
     _, tables = quick_run(tmp_path, "wire", *others)
 
@@ -20,7 +20,7 @@ def test_beside_a_real_glusterfs_every_row_has_its_peer(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("table", "count"), [("cluster paths", 11), ("cluster listings", 2)])
-def test_a_volume_of_a_cluster_is_measured_by_both(tmp_path: Path, table: str, count: int) -> None:
+def test_cluster_benchmarks_report_ratio_to_glusterfs(tmp_path: Path, table: str, count: int) -> None:
     _, tables = quick_run(tmp_path, table)
 
     for row in (rows := tables[table]).values():
@@ -30,7 +30,7 @@ def test_a_volume_of_a_cluster_is_measured_by_both(tmp_path: Path, table: str, c
     assert len(rows) == count
 
 
-def test_served_heal_is_compared_with_the_self_heal_daemon(tmp_path):
+def test_heal_benchmark_reports_ratio_to_self_heal_daemon(tmp_path):
     _, tables = quick_run(tmp_path, "served heal")
     row = tables["served heal"]["beside GlusterFS"]
 

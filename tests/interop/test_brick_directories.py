@@ -1,4 +1,4 @@
-"""Brick directories go both ways: what ours has filled a real glusterfsd serves, and the reverse, with nothing lost."""
+"""Brick directories are interchangeable: glusterfsd serves those that volgraph wrote, and vice versa."""
 
 import os
 import stat
@@ -28,12 +28,12 @@ from tests.support.gluster.volfiles import client_volume, volume
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.translators import Client, Posix
 
-FORMER = "trusted.gfid2path."
+GFID2PATH = "trusted.gfid2path."
 MDATA = "trusted.glusterfs.mdata"
 
 
-class OfVolume:
-    """A volume, as `told` reads trees."""
+class VolumeReader:
+    """Adapts a volume to the interface that tree snapshots read."""
 
     def __init__(self, vol: volgraph.VolumeSync) -> None:
         self.vol = vol
@@ -59,27 +59,27 @@ def through_our_client(remote: tuple[int, str]) -> Tree:
     port, subvolume = remote
     far = Client("far", remote_host="127.0.0.1", remote_port=port, remote_subvolume=subvolume)
     with volgraph.open_sync(far) as vol:
-        return told(OfVolume(vol))
+        return told(VolumeReader(vol))
 
 
-def served_here(directory: Path) -> Tree:
+def read_locally(directory: Path) -> Tree:
     with volgraph.open_sync(Posix("brick", directory=str(directory))) as vol:
-        return told(OfVolume(vol))
+        return told(VolumeReader(vol))
 
 
 @pytest.fixture(scope="module")
 def plain(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The same tree in no brick at all."""
-    folder = tmp_path_factory.mktemp("plain") / "tree"
-    folder.mkdir()
-    in_child(fill, folder)
-    return folder
+    """The same tree in a plain directory."""
+    base_dir = tmp_path_factory.mktemp("plain") / "tree"
+    base_dir.mkdir()
+    in_child(fill, base_dir)
+    return base_dir
 
 
 @contextmanager
-def real(folder: Path, directory: Path, *, stamps: bool = False) -> Iterator[tuple[Brick, Mount]]:
-    """A real brick over a directory, and a real client of it; one that stamps its calls with its clock, or not."""
-    with Gluster(folder) as gluster:
+def served_by_glusterfsd(base_dir: Path, directory: Path, *, stamps: bool = False) -> Iterator[tuple[Brick, Mount]]:
+    """Yield a glusterfsd over a directory, and a mount of it. With `stamps`, the client sends its own timestamps."""
+    with Gluster(base_dir) as gluster:
         brick = gluster.brick("real", directory)
         spec = client_volume("client", *brick.remote)
         if stamps:
@@ -88,9 +88,11 @@ def real(folder: Path, directory: Path, *, stamps: bool = False) -> Iterator[tup
 
 
 @contextmanager
-def ours(folder: Path, directory: Path, *, stamps: bool = False) -> Iterator[tuple[tuple[int, str], Mount]]:
+def served_by_volgraph(
+    base_dir: Path, directory: Path, *, stamps: bool = False
+) -> Iterator[tuple[tuple[int, str], Mount]]:
     """Our server over a directory, and a real client of it."""
-    with Gluster(folder) as gluster, our_server(folder, directory.name) as server:
+    with Gluster(base_dir) as gluster, our_server(base_dir, directory.name) as server:
         spec = client_volume("client", *server.remote)
         if stamps:
             spec += volume("utime", "features/utime", {}, "client")
@@ -101,17 +103,17 @@ def ours(folder: Path, directory: Path, *, stamps: bool = False) -> Iterator[tup
             mount.stop()
 
 
-# --- what stands below .glusterfs ------------------------------------------------------------------------------------
+# --- the contents of .glusterfs ---------------------------------------------------------------------------------------
 
 
 def objects(directory: Path) -> dict[Gfid, list[Path]]:
     """Every object of a brick, with its names."""
     found: dict[Gfid, list[Path]] = {}
-    for folder, folders, names in os.walk(directory):
-        if folder == str(directory):
-            folders.remove(".glusterfs")
-        for name in folders + names:
-            path = Path(folder, name)
+    for parent, directories, names in os.walk(directory):
+        if parent == str(directory):
+            directories.remove(".glusterfs")
+        for name in directories + names:
+            path = Path(parent, name)
             found.setdefault(Gfid(os.getxattr(path, "trusted.gfid", follow_symlinks=False)), []).append(path)
     return found
 
@@ -125,7 +127,7 @@ def gfid_of(path: Path) -> Gfid:
 
 
 def check_handles(directory: Path) -> None:
-    """Each object has its handle, of the form of its kind, and there is no other."""
+    """Assert that each object has the right kind of handle, and that there are no other handles."""
     below = directory / ".glusterfs"
     known = objects(directory)
     for gfid, names in known.items():
@@ -143,78 +145,78 @@ def check_handles(directory: Path) -> None:
     assert found == {gfid.text for gfid in known} | {ROOT_GFID.text}
 
 
-def former_names(path: Path) -> set[bytes]:
-    """What an object says that its names are (trusted.gfid2path.*)."""
-    names = (name for name in os.listxattr(path, follow_symlinks=False) if name.startswith(FORMER))
+def gfid2path_values(path: Path) -> set[bytes]:
+    """Return the values of an object's `trusted.gfid2path.*` xattrs."""
+    names = (name for name in os.listxattr(path, follow_symlinks=False) if name.startswith(GFID2PATH))
     return {os.getxattr(path, name, follow_symlinks=False) for name in names}
 
 
-def check_names_told(directory: Path) -> None:
-    """Each object of a brick that GlusterFS has filled tells its names, all of them and no others."""
+def check_gfid2path(directory: Path) -> None:
+    """Assert that the gfid2path xattrs of each non-directory match its entries exactly."""
     for names in objects(directory).values():
         if not stat.S_ISDIR(names[0].lstat().st_mode):
             parents = [gfid_of(name.parent) if name.parent != directory else ROOT_GFID for name in names]
-            told = {
+            expected = {
                 f"{parent.text}/".encode() + os.fsencode(name.name) for parent, name in zip(parents, names, strict=True)
             }
-            assert former_names(names[0]) == told
+            assert gfid2path_values(names[0]) == expected
 
 
 # --- the tests -------------------------------------------------------------------------------------------------------
 
 
-def test_glusterfsd_serves_what_ours_has_filled(tmp_path: Path, plain: Path) -> None:
+def test_glusterfsd_serves_brick_written_by_volgraph(tmp_path: Path, plain: Path) -> None:
     directory = tmp_path / "brick"
-    with ours(tmp_path, directory) as (_, mount):
+    with served_by_volgraph(tmp_path, directory) as (_, mount):
         in_child(fill, mount.path)
     check_handles(directory)
     expected = seen(plain)
     assert seen(directory) != expected, "link counts: the handles are links too"
 
-    with real(tmp_path, directory) as (brick, mount):
+    with served_by_glusterfsd(tmp_path, directory) as (brick, mount):
         assert in_child(seen, mount.path) == expected
         assert through_our_client(brick.remote) == expected
         in_child(change, mount.path)
     check_handles(directory)
     changed = changed_like(plain, tmp_path)
-    assert served_here(directory) == changed
+    assert read_locally(directory) == changed
 
 
-def test_ours_serves_what_glusterfsd_has_filled(tmp_path: Path, plain: Path) -> None:
+def test_volgraph_serves_brick_written_by_glusterfsd(tmp_path: Path, plain: Path) -> None:
     directory = tmp_path / "brick"
     directory.mkdir()
-    with real(tmp_path, directory) as (_, mount):
+    with served_by_glusterfsd(tmp_path, directory) as (_, mount):
         in_child(fill, mount.path)
     check_handles(directory)
-    check_names_told(directory)
+    check_gfid2path(directory)
     expected = seen(plain)
 
-    assert served_here(directory) == expected
-    with ours(tmp_path, directory) as (remote, mount):
+    assert read_locally(directory) == expected
+    with served_by_volgraph(tmp_path, directory) as (remote, mount):
         assert in_child(seen, mount.path) == expected
         assert through_our_client(remote) == expected
         in_child(change, mount.path)
     check_handles(directory)
-    check_names_told(directory)
+    check_gfid2path(directory)
 
     changed = changed_like(plain, tmp_path)
-    with real(tmp_path, directory) as (_, mount):
+    with served_by_glusterfsd(tmp_path, directory) as (_, mount):
         assert in_child(seen, mount.path) == changed
 
 
-def changed_like(plain: Path, folder: Path) -> Tree:
+def changed_like(plain: Path, base_dir: Path) -> Tree:
     """What the plain tree is after the same changes."""
-    copy = folder / "changed"
+    copy = base_dir / "changed"
     subprocess.run(["cp", "-a", plain, copy], check=True, timeout=60)
     in_child(change, copy)
     return seen(copy)
 
 
-def test_glusterfsd_finds_by_gfid_what_ours_has_renamed(tmp_path: Path) -> None:
-    """Its own way from a gfid to a path reads the names that objects tell: ours keeps them true."""
+def test_glusterfsd_resolves_gfids_after_renames_by_volgraph(tmp_path: Path) -> None:
+    """glusterfsd resolves a gfid through the gfid2path xattrs, which volgraph must keep current."""
     directory = tmp_path / "brick"
     directory.mkdir()
-    with real(tmp_path, directory) as (_, mount):
+    with served_by_glusterfsd(tmp_path, directory) as (_, mount):
         script = "mkdir d; echo one > d/f; ln d/f g; mkdir -p x/y; echo two > x/y/z"
         subprocess.run(["sh", "-ec", script], cwd=mount.path, check=True, timeout=30)
     with volgraph.open_sync(Posix("brick", directory=str(directory))) as vol:
@@ -222,29 +224,29 @@ def test_glusterfsd_finds_by_gfid_what_ours_has_renamed(tmp_path: Path) -> None:
         vol.link("/g", "/x/another")
         vol.unlink("/g")
         vol.rename("/x/y", "/d/moved")
-    check_names_told(directory)
+    check_gfid2path(directory)
     file, below = gfid_of(directory / "d/renamed"), gfid_of(directory / "d/moved/z")
 
     with Gluster(tmp_path) as gluster:
         brick = gluster.brick("real", directory)
-        mount = ByGfid("mnt", tmp_path, tmp_path / "mnt", client_volume("client", *brick.remote))
+        mount = GfidMount("mnt", tmp_path, tmp_path / "mnt", client_volume("client", *brick.remote))
         mount.start()
         try:
-            assert set(asked(mount, file)) == {"/d/renamed", "/x/another", "one\n"}
-            assert asked(mount, below) == ["/d/moved/z", "two\n"]
+            assert set(read_by_gfid(mount, file)) == {"/d/renamed", "/x/another", "one\n"}
+            assert read_by_gfid(mount, below) == ["/d/moved/z", "two\n"]
         finally:
             mount.stop()
 
 
-def asked(mount: Mount, gfid: Gfid) -> list[str]:
-    """The paths of a file, and what it holds."""
+def read_by_gfid(mount: Mount, gfid: Gfid) -> list[str]:
+    """Return the paths and the contents of a file, accessed by gfid."""
     script = f"getfattr --only-values -n glusterfs.gfidtopath {gfid.text}; printf :; cat {gfid.text}"
     found = subprocess.run(["sh", "-ec", script], cwd=mount.path / ".gfid", capture_output=True, timeout=30)
     assert found.stderr == b""
     return found.stdout.replace(b"\0", b"").decode().split(":")
 
 
-class ByGfid(Mount):
+class GfidMount(Mount):
     """A mount where objects can be reached by gfid too."""
 
     def run(self, *command: str | Path) -> None:
@@ -252,7 +254,7 @@ class ByGfid(Mount):
 
 
 @pytest.mark.parametrize("filled_by", ["glusterfs", "ours"])
-def test_a_file_left_open_by_a_killed_brick_leaves_nothing_behind(tmp_path: Path, filled_by: str) -> None:
+def test_unlinked_open_file_of_killed_brick_leaves_no_handle(tmp_path: Path, filled_by: str) -> None:
     directory = tmp_path / "brick"
     directory.mkdir()
     (directory / "kept").write_text("kept")
@@ -280,10 +282,10 @@ def test_a_file_left_open_by_a_killed_brick_leaves_nothing_behind(tmp_path: Path
             holder.communicate(timeout=10)
 
     if filled_by == "glusterfs":
-        assert served_here(directory).keys() == {"", "beside", "kept"}
+        assert read_locally(directory).keys() == {"", "beside", "kept"}
         assert os.listdir(leftovers) == []
     else:
-        with real(tmp_path, directory) as (_, mount):
+        with served_by_glusterfsd(tmp_path, directory) as (_, mount):
             assert in_child(seen, mount.path).keys() == {"", "beside", "kept"}
     check_handles(directory)
 
@@ -291,17 +293,17 @@ def test_a_file_left_open_by_a_killed_brick_leaves_nothing_behind(tmp_path: Path
 # --- the clients' own times ------------------------------------------------------------------------------------------
 
 
-def test_times_that_glusterfs_keeps_are_told_and_kept_here(tmp_path: Path) -> None:
+def test_glusterfs_mdata_times_are_served_and_maintained(tmp_path: Path) -> None:
     directory = tmp_path / "brick"
     directory.mkdir()
     script = (
         "mkdir d; echo one > d/f; echo one > d/g; ln -s f d/l; mkfifo d/p; sleep 0.01; echo two >> d/f; chmod 600 d/g"
     )
-    with real(tmp_path, directory, stamps=True) as (_, mount):
+    with served_by_glusterfsd(tmp_path, directory, stamps=True) as (_, mount):
         subprocess.run(["sh", "-ec", script], cwd=mount.path, check=True, timeout=30)
         before = in_child(all_times, mount.path)
-    assert before != in_child(all_times, directory), "the file system's are others"
-    with ours(tmp_path, directory, stamps=True) as (_, mount):
+    assert before != in_child(all_times, directory), "the local file system must have different times"
+    with served_by_volgraph(tmp_path, directory, stamps=True) as (_, mount):
         assert in_child(all_times, mount.path) == before
         script = "echo three >> d/f; touch -d @1000000000.123456789 d/g; mv d/l d/m; ln d/f h; echo new > d/n; rm d/p"
         subprocess.run(["sh", "-ec", script], cwd=mount.path, check=True, timeout=30)
@@ -310,14 +312,14 @@ def test_times_that_glusterfs_keeps_are_told_and_kept_here(tmp_path: Path) -> No
     assert all(kept[path] > before[path] for path in ("", "d", "d/f"))
     assert all(MDATA in os.listxattr(directory / path, follow_symlinks=False) for path in kept)
 
-    with real(tmp_path, directory, stamps=True) as (_, mount):
+    with served_by_glusterfsd(tmp_path, directory, stamps=True) as (_, mount):
         assert in_child(all_times, mount.path) == kept
 
 
-def test_a_client_that_stamps_nothing_sees_no_frozen_times(tmp_path: Path) -> None:
+def test_write_without_client_timestamp_still_advances_mtime(tmp_path: Path) -> None:
     directory = tmp_path / "brick"
     directory.mkdir()
-    with real(tmp_path, directory, stamps=True) as (_, mount):
+    with served_by_glusterfsd(tmp_path, directory, stamps=True) as (_, mount):
         (mount.path / "f").write_text("one")
         before = (mount.path / "f").stat().st_mtime_ns
     with volgraph.open_sync(Posix("brick", directory=str(directory))) as vol:
@@ -325,5 +327,5 @@ def test_a_client_that_stamps_nothing_sees_no_frozen_times(tmp_path: Path) -> No
         after = vol.stat("/f").st_mtime_ns
 
     assert after > before
-    with real(tmp_path, directory, stamps=True) as (_, mount):
+    with served_by_glusterfsd(tmp_path, directory, stamps=True) as (_, mount):
         assert (mount.path / "f").stat().st_mtime_ns == after

@@ -112,8 +112,8 @@ def test_btrfs_properties_are_invisible_and_do_not_conflict(metadata: str) -> No
         assert os.getxattr("a/f", key) == b"zstd"
 
 
-def test_mirror_ignores_the_acl_alias_of_a_brick_that_shows_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A server of an earlier release does."""
+def test_mirror_ignores_exposed_xfs_acl_alias(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A server of an earlier release exposes it."""
     monkeypatch.setattr("volgraph.translators.storage.posix.disk.metadata.is_visible_xattr", bool)
     with file_system("b", "xfs"), volgraph.open_sync(write_spec()) as vol:
         vol.write_bytes("/f", b"data")
@@ -124,7 +124,7 @@ def test_mirror_ignores_the_acl_alias_of_a_brick_that_shows_it(monkeypatch: pyte
 # --- a file system that has shut down ---------------------------------------------------------------------------------
 
 
-def test_pool_without_periodic_checks_stays_writable_when_a_disk_dies() -> None:
+def test_pool_stays_writable_when_file_system_shuts_down() -> None:
     with file_system("a", "tmpfs"), file_system("b", "xfs"):
         assert command("init", "--pool", "p.vol", "a/p", "b/p")[0] == 0
         with volgraph.open_sync("p.vol") as vol:
@@ -160,7 +160,7 @@ def fill_xattrs(setxattr, path: str) -> int:
 
 @pytest.mark.usefixtures("on_ext4")
 @pytest.mark.parametrize("metadata", ["xattr", "sidecar"])
-def test_the_changelog_fits_beside_the_largest_xattrs_that_a_mirror_accepts(metadata: str) -> None:
+def test_changelog_fits_alongside_largest_accepted_xattrs(metadata: str) -> None:
     spec = write_spec(metadata=metadata)
     with volgraph.open_sync(spec) as vol:
         vol.mkdir("/d")
@@ -181,7 +181,7 @@ def test_the_changelog_fits_beside_the_largest_xattrs_that_a_mirror_accepts(meta
 
 
 @pytest.mark.usefixtures("on_ext4")
-def test_a_brick_without_a_mirror_reserves_nothing() -> None:
+def test_standalone_brick_reserves_no_xattr_space() -> None:
     os.mkdir("a")
     with volgraph.open_sync(Posix("a", directory=os.path.abspath("a"))) as vol:
         vol.write_bytes("/f", b"")
@@ -189,7 +189,7 @@ def test_a_brick_without_a_mirror_reserves_nothing() -> None:
 
 
 @pytest.mark.usefixtures("on_ext4")
-def test_a_change_whose_changelog_would_not_fit_is_refused_before_it_begins() -> None:
+def test_change_is_refused_early_when_changelog_would_not_fit() -> None:
     spec = write_spec()
     with volgraph.open_sync(spec) as vol:
         vol.mkdir("/d")
@@ -211,7 +211,7 @@ def test_a_change_whose_changelog_would_not_fit_is_refused_before_it_begins() ->
     assert Path("a/f").read_bytes() == Path("b/f").read_bytes() == b"newer"
 
 
-def test_an_xattr_that_only_one_replica_can_store_is_not_reported_as_a_full_disk() -> None:
+def test_oversized_xattr_is_not_reported_as_full_disk() -> None:
     with file_system("a", "ext4"), file_system("b", "xfs"):
         spec = write_spec()
         with volgraph.open_sync(spec) as vol:
@@ -247,7 +247,7 @@ def mount_overlay(stack: ExitStack, index: str = "off") -> None:
     ("kind", "metadata"),
     [("ext4", "xattr"), ("ext4", "sidecar"), ("xfs", "xattr"), ("tmpfs", "xattr"), ("btrfs", "xattr")],
 )
-def test_a_brick_with_files_in_a_lower_layer_is_read_only(kind: str, metadata: str) -> None:
+def test_brick_in_overlay_lower_layer_is_read_only(kind: str, metadata: str) -> None:
     with layers(kind) as stack:
         with volgraph.open_sync(write_spec(directory="layers/lower", metadata=metadata)) as vol:
             vol.write_bytes("/f", b"old")
@@ -261,7 +261,7 @@ def test_a_brick_with_files_in_a_lower_layer_is_read_only(kind: str, metadata: s
                 assert vol.read_bytes("/f") == b"old"
 
 
-def test_a_mirror_in_a_lower_layer_reports_the_reason_and_the_remedy_works() -> None:
+def test_mirror_in_overlay_lower_layer_suggests_working_remedy() -> None:
     with layers() as stack:
         with volgraph.open_sync(write_spec(directory="layers/lower")) as vol:
             vol.write_bytes("/f", b"old")
@@ -277,7 +277,7 @@ def test_a_mirror_in_a_lower_layer_reports_the_reason_and_the_remedy_works() -> 
 
 
 @pytest.mark.parametrize("lower", ["nothing", "plain files", "empty bricks", "indexed bricks"])
-def test_other_bricks_on_an_overlay_keep_their_writes(lower: str) -> None:
+def test_supported_overlay_layouts_keep_their_writes(lower: str) -> None:
     with layers() as stack:
         spec = write_spec(directory="layers/lower")
         if lower == "plain files":
@@ -314,7 +314,7 @@ def dead_mount(point: str) -> Iterator[None]:
 
 @pytest.mark.parametrize("bricks", ["a", "b", "ab"])
 @pytest.mark.parametrize("is_dead", [False, True])
-def test_a_mount_inside_a_replica_is_skipped(bricks: str, is_dead: bool) -> None:
+def test_heal_skips_mount_point_inside_replica(bricks: str, is_dead: bool) -> None:
     spec = write_spec()
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/old", b"x")
@@ -334,7 +334,7 @@ def test_a_mount_inside_a_replica_is_skipped(bricks: str, is_dead: bool) -> None
             assert vol.heal(verify=True).clean
 
 
-def test_a_btrfs_subvolume_inside_a_replica_is_skipped() -> None:
+def test_heal_skips_btrfs_subvolume_inside_replica() -> None:
     with file_system("a", "btrfs"):
         subprocess.run(["btrfs", "subvolume", "create", "a/.snapshots"], check=True, capture_output=True)
         Path("a/f").write_bytes(b"x")
@@ -346,7 +346,7 @@ def test_a_btrfs_subvolume_inside_a_replica_is_skipped() -> None:
         assert command("status", "--check", spec)[0] == 0
 
 
-def test_tree_prints_the_entries_after_a_mount() -> None:
+def test_tree_command_continues_after_mount_point() -> None:
     spec = write_spec()
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/last", b"x")
@@ -358,7 +358,7 @@ def test_tree_prints_the_entries_after_a_mount() -> None:
 
 
 @pytest.mark.usefixtures("on_ext4")
-def test_a_new_file_cannot_take_the_reserve() -> None:
+def test_new_file_cannot_use_reserved_xattr_space() -> None:
     spec = write_spec()
     Path("f").write_bytes(b"x")
     os.setxattr("f", "user.large", bytes(3900))
@@ -367,7 +367,7 @@ def test_a_new_file_cannot_take_the_reserve() -> None:
     assert "extended attributes are too large" in output
 
 
-def test_a_new_replica_is_filled_from_a_brick_with_a_mount_inside() -> None:
+def test_resync_skips_mount_point_inside_source() -> None:
     spec = write_spec()
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/f", b"x")
@@ -378,7 +378,7 @@ def test_a_new_replica_is_filled_from_a_brick_with_a_mount_inside() -> None:
     assert (status, sorted(os.listdir("b"))) == (0, [".glusterfs", "f"]), output
 
 
-def test_a_mount_that_hides_a_directory_of_the_volume_removes_nothing() -> None:
+def test_mount_hiding_volume_directory_causes_no_removal() -> None:
     spec = write_spec()
     with volgraph.open_sync(spec) as vol:
         vol.mkdir("/d")
@@ -397,7 +397,7 @@ def test_a_mount_that_hides_a_directory_of_the_volume_removes_nothing() -> None:
 
 @pytest.mark.usefixtures("on_ext4")
 @pytest.mark.parametrize("cause", ["immutable", "extended attributes"])
-def test_a_file_that_cannot_get_a_gfid_does_not_stop_the_heal(cause: str) -> None:
+def test_heal_skips_file_that_cannot_get_gfid(cause: str) -> None:
     spec = write_spec()
     with volgraph.open_sync(spec):
         pass
@@ -415,7 +415,7 @@ def test_a_file_that_cannot_get_a_gfid_does_not_stop_the_heal(cause: str) -> Non
         assert sorted(entry.name for entry in vol.scandir("/")) == ["bad", "good"]
 
 
-def test_a_mount_inside_a_pool_disk_is_skipped() -> None:
+def test_adopt_and_drain_skip_mount_inside_pool_disk() -> None:
     spec = write_spec(POOL)
     Path("a/f").write_bytes(b"x")
     with file_system("a/.snapshots", "tmpfs"):

@@ -1,4 +1,4 @@
-"""A brick of ours on a mounted GlusterFS volume, which keeps `trusted.gfid` for itself: so ours goes in a sidecar."""
+"""A posix brick on a GlusterFS mount. GlusterFS reserves `trusted.gfid`, so the brick must use a sidecar."""
 
 import os
 import stat
@@ -24,7 +24,7 @@ def directory(gluster: Gluster) -> Path:
     return found
 
 
-def test_a_brick_on_a_mounted_volume_chooses_the_sidecar_and_does_all_a_brick_does(directory: Path) -> None:
+def test_brick_on_glusterfs_mount_works_with_sidecar(directory: Path) -> None:
     with volgraph.open_sync(Posix("brick", directory=str(directory))) as volume:
         volume.mkdir("/d")
         volume.write_bytes("/f", b"contents")

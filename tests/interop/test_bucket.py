@@ -53,7 +53,7 @@ def listing(server, prefix):
 
 
 @pytest.mark.both_loops
-async def test_rclone_reads_the_files_and_a_restore_equals_the_volume(server, prefix, tmp_path):
+async def test_bucket_is_readable_by_rclone_and_restores_exactly(server, prefix, tmp_path):
     large = os.urandom(2 * PART_BYTES + 1)
     async with opened(server, prefix) as volume:
         await populate(volume)
@@ -85,7 +85,7 @@ async def test_rclone_reads_the_files_and_a_restore_equals_the_volume(server, pr
         await heal(new)
 
 
-async def test_an_encrypted_bucket_shows_no_name_and_is_restored(server, prefix, tmp_path):
+async def test_encrypted_bucket_hides_names_and_restores_exactly(server, prefix, tmp_path):
     (tmp_path / "key").write_bytes(new_key_file())
     async with opened(server, prefix, key_file=tmp_path / "key") as volume:
         await populate(volume)
@@ -102,7 +102,7 @@ async def test_an_encrypted_bucket_shows_no_name_and_is_restored(server, prefix,
         assert await tree_of(new) == expected
 
 
-async def test_a_file_that_changes_during_its_upload_keeps_its_last_version(server, prefix):
+async def test_file_changed_during_upload_keeps_previous_offsite_version(server, prefix):
     async with opened(server, prefix) as volume:
         await volume.write_bytes("/f", b"old")
         await heal(volume)
@@ -156,7 +156,7 @@ async def test_wrong_credentials_are_reported_and_not_shown(server, prefix, tmp_
     assert "test-" not in failure.reason + json.dumps(health.as_json()) + caplog.text
 
 
-def test_a_killed_keeper_is_followed_by_a_heal_that_converges(server, prefix, tmp_path):
+def test_heal_completes_upload_after_keeper_is_killed(server, prefix, tmp_path):
     for name in ("a", "b", "files", "out"):
         (tmp_path / name).mkdir()
     for number in range(60):

@@ -1,5 +1,7 @@
-"""Volumes of a GlusterFS cluster, opened by their names, beside a real mount. glusterd writes the specs, starts the
-bricks, and heals."""
+"""Volumes of a GlusterFS cluster, opened by name alongside a real mount.
+
+glusterd writes the specs, and starts the bricks and the self-heal daemon.
+"""
 
 import os
 import re
@@ -30,7 +32,7 @@ def photos(cluster: Cluster) -> Volume:
     return cluster.volume("photos", "replica", "3", bricks=3)
 
 
-def test_each_reads_all_that_the_other_has_written(photos: Volume, tmp_path: Path) -> None:
+def test_volgraph_and_glusterfs_share_files_on_replicated_volume(photos: Volume, tmp_path: Path) -> None:
     (plain := tmp_path / "plain").mkdir()
     in_child(fill_a_little, plain)
     expected = seen(plain)
@@ -57,8 +59,8 @@ def _write(vol: volgraph.VolumeSync, path: str, data: bytes) -> None:
         file.write(data)
 
 
-def test_a_mount_notices_what_is_overwritten(photos: Volume) -> None:
-    """It caches small files, and goes by their times. A change that moved none stayed invisible to it."""
+def test_glusterfs_mount_sees_overwrites_by_volgraph(photos: Volume) -> None:
+    """The mount validates cached small files by their times, so it would miss a change that updates none."""
     with mounted(photos, "contents") as mount, volgraph.open_sync(photos.url) as vol:
         for name, overwrite in OVERWRITES.items():
             file = mount.path / name
@@ -75,8 +77,8 @@ def test_a_mount_notices_what_is_overwritten(photos: Volume) -> None:
             assert vol.read_bytes(f"/{name}") == b"back"
 
 
-def test_a_rename_onto_itself_changes_nothing(photos: Volume) -> None:
-    """The kernel sends none, and a brick that gets one drops the second name by which it finds the file."""
+def test_rename_onto_itself_keeps_gfid_handle(photos: Volume) -> None:
+    """The kernel never sends such a rename. A GlusterFS brick that receives one drops the file's handle."""
     with volgraph.open_sync(photos.url) as vol:
         vol.write_bytes("/same", b"text")
         vol.rename("/same", "/same")
@@ -84,7 +86,7 @@ def test_a_rename_onto_itself_changes_nothing(photos: Volume) -> None:
 
 
 @pytest.mark.parametrize("healer", ["volgraph", "glustershd"])
-def test_a_brick_that_is_killed_in_the_middle_is_healed(cluster: Cluster, healer: str) -> None:
+def test_brick_killed_during_writes_is_healed_by_either_healer(cluster: Cluster, healer: str) -> None:
     volume = cluster.volume(
         f"by-{healer}", "replica", "3", bricks=3, cluster_self_heal_daemon="on" if healer == "glustershd" else "off"
     )
@@ -104,7 +106,7 @@ def test_a_brick_that_is_killed_in_the_middle_is_healed(cluster: Cluster, healer
     with mounted(volume) as mount:
         assert (mount.path / "d/3").read_text() == "changed"
         (mount.path / "d/by the mount").write_text("x")
-    with volgraph.open_sync(volume.url) as vol:  # the second brick is away: that must not keep it from opening
+    with volgraph.open_sync(volume.url) as vol:  # must open although the second brick is offline
         expected = sorted(vol.listdir("/d"))
         assert len(expected) == 32
 
@@ -118,11 +120,11 @@ def test_a_brick_that_is_killed_in_the_middle_is_healed(cluster: Cluster, healer
         assert vol.read_bytes("/d/3") == b"changed"
 
 
-def test_a_heal_finds_what_the_real_healer_has_marked_since_it_began(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """glustershd fills a directory with empty files, marks them, and may leave them for its next round. Here the first
-    list of our heal is cut down to that directory."""
+def test_heal_picks_up_files_blamed_after_it_started(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """glustershd creates empty files, blames them, and may leave them for its next crawl.
+
+    To imitate that, the heal's initial candidates are reduced to the directory.
+    """
     volume = cluster.volume("marked-later", "replica", "3", bricks=3, cluster_self_heal_daemon="off")
     with volgraph.open_sync(volume.url) as vol:
         vol.write_bytes("/f", b"old")
@@ -141,7 +143,7 @@ def test_a_heal_finds_what_the_real_healer_has_marked_since_it_began(
     assert (volume.bricks[1] / "f").read_bytes() == b"new"
 
 
-def test_a_brick_that_glusterd_replaces_takes_part(cluster: Cluster) -> None:
+def test_volume_stays_usable_after_glusterd_replaces_brick(cluster: Cluster) -> None:
     volume = cluster.volume("replaced", "replica", "3", bricks=3)
     with volgraph.open_sync(volume.url) as vol:
         for number in range(20):
@@ -160,7 +162,7 @@ def test_a_brick_that_glusterd_replaces_takes_part(cluster: Cluster) -> None:
         wait_until(lambda: not unequal(volume.bricks), "the new brick is filled")
 
 
-def test_an_open_program_uses_a_brick_that_is_added(cluster: Cluster) -> None:
+def test_running_client_uses_newly_added_brick(cluster: Cluster) -> None:
     volume = cluster.volume("growing", "replica", "2", bricks=2)
     new = volume.bricks[0].with_name("third")
     with volgraph.open_sync(volume.url) as vol:
@@ -168,7 +170,7 @@ def test_an_open_program_uses_a_brick_that_is_added(cluster: Cluster) -> None:
         with vol.open("/open", "w") as file, file.lock():
             file.write(b"first ")
             cluster.gluster("volume", "add-brick", volume.name, "replica", "3", f"{cluster.host}:{new}", "force")
-            wait_until(lambda: "growing-client-2" in str(vol.status()), "glusterd has told of the new brick")
+            wait_until(lambda: "growing-client-2" in str(vol.status()), "glusterd has announced the new brick")
             vol.write_bytes("/after", b"text")
             file.write(b"second")
         assert (new / "after").read_text() == "text"
@@ -182,15 +184,15 @@ PAGE = ROOT / "docs/guide/glusterfs.md"
 SECTION = PAGE.read_text().partition("## Open an existing volume\n")[2].partition("\n## ")[0]
 
 
-def test_the_examples_of_the_page_work_as_printed(cluster: Cluster, tmp_path: Path) -> None:
+def test_glusterfs_guide_examples_print_documented_output(cluster: Cluster, tmp_path: Path) -> None:
     volume = cluster.volume("album", "replica", "3", bricks=3)
     (tmp_path / "beach.jpg").write_text("sand")
     shell, program, printed = re.findall(r"^```\w+\n(.*?)^```$", SECTION, re.MULTILINE | re.DOTALL)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 
     def run(*command: str) -> str:
-        here = [word.replace("gluster://server/photos", volume.url) for word in command]
-        done = subprocess.run(here, cwd=tmp_path, env={**os.environ, "PATH": path}, capture_output=True, text=True)
+        argv = [word.replace("gluster://server/photos", volume.url) for word in command]
+        done = subprocess.run(argv, cwd=tmp_path, env={**os.environ, "PATH": path}, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
@@ -202,7 +204,7 @@ def test_the_examples_of_the_page_work_as_printed(cluster: Cluster, tmp_path: Pa
 OWN_SPEC = PAGE.read_text().partition("## Use a volume in your own spec\n")[2].partition("\n## ")[0]
 
 
-def test_a_volume_is_used_in_a_spec_as_the_page_says(
+def test_guide_example_wraps_cluster_volume_in_own_spec(
     cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     volume = cluster.volume("own", bricks=2)
@@ -222,7 +224,7 @@ def test_a_volume_is_used_in_a_spec_as_the_page_says(
     assert "Read-only file system" in capsys.readouterr().err
 
 
-def test_a_volume_has_tls_as_the_pages_say(cluster: Cluster, tmp_path: Path) -> None:
+def test_documented_tls_setup_works_on_cluster_volume(cluster: Cluster, tmp_path: Path) -> None:
     volume = cluster.volume("secret", bricks=1)
     [make] = re.findall(
         r"^```sh\n(openssl .*?)^```$", PAGE.with_name("servers.md").read_text(), re.MULTILINE | re.DOTALL
@@ -236,18 +238,21 @@ def test_a_volume_has_tls_as_the_pages_say(cluster: Cluster, tmp_path: Path) -> 
     for line in switch.replace("photos", volume.name).splitlines():
         cluster.gluster(*line.split()[1:])
 
-    of_laptop = volume.volfile.replace("/srv1/", "/laptop/")
-    with volgraph.open_sync(volume.url) as vol, volgraph.open_sync(of_laptop) as laptop, mounted(volume) as mount:
+    laptop_spec = volume.volfile.replace("/srv1/", "/laptop/")
+    with volgraph.open_sync(volume.url) as vol, volgraph.open_sync(laptop_spec) as laptop, mounted(volume) as mount:
         vol.write_bytes("/f", b"text")
         assert laptop.read_bytes("/f") == (mount.path / "f").read_bytes() == b"text"
     volume.set(auth_ssl_allow="srv1")
-    with pytest.raises(OSError, match=r"gluster volume set secret auth.ssl-allow LIST"), volgraph.open_sync(of_laptop):
+    with (
+        pytest.raises(OSError, match=r"gluster volume set secret auth.ssl-allow LIST"),
+        volgraph.open_sync(laptop_spec),
+    ):
         pass
 
 
 # --- which volumes open ----------------------------------------------------------------------------------------------
 
-OFTEN_SET = {
+COMMON_OPTIONS = {
     "cluster_quorum_type": "auto",
     "cluster_favorite_child_policy": "mtime",
     "cluster_data_self_heal_algorithm": "full",
@@ -277,8 +282,8 @@ OFTEN_SET = {
 }
 
 
-def test_options_that_administrators_set_do_not_keep_a_volume_from_opening(cluster: Cluster) -> None:
-    volume = cluster.volume("tuned", "replica", "2", bricks=2, **OFTEN_SET)
+def test_volume_with_common_tuning_options_opens(cluster: Cluster) -> None:
+    volume = cluster.volume("tuned", "replica", "2", bricks=2, **COMMON_OPTIONS)
     with mounted(volume) as mount, volgraph.open_sync(volume.url) as vol:
         vol.write_bytes("/f", b"text")
         assert (mount.path / "f").read_bytes() == b"text"
@@ -289,9 +294,8 @@ MAY_DIFFER = {"strict-locks"}
 """Tests of locks need volgraph's own default."""
 
 
-def test_the_volfiles_of_other_tests_have_every_option_that_glusterd_writes(photos: Volume) -> None:
-    """Tests that start bricks without glusterd write their own. Those would pass with a client that refuses an option
-    of every real volume."""
+def test_handwritten_volfiles_include_every_glusterd_option(photos: Volume) -> None:
+    """Otherwise tests without glusterd would pass with a client that refuses an option of every real volume."""
     ours = parse(replicate_volfile([(1, str(brick)) for brick in photos.bricks])).volumes.values()
     for type in ("cluster/replicate", "protocol/client"):
         written = {key for volume in ours if volume.type.text == type for key in volume.option_map}
@@ -312,7 +316,7 @@ SWITCHES = {
 
 
 def options_of_groups() -> dict[str, dict[str, str]]:
-    """By the name of the set, each option and its value."""
+    """Return the options of each group, by its name."""
     files = sorted(GROUPS.glob("*")) if GROUPS.is_dir() else []
     lines = {file.name: [line.partition("=") for line in file.read_text().split()] for file in files}
     groups = {name: {key.replace(".", "_", 1): value for key, _, value in pairs} for name, pairs in lines.items()}
@@ -322,8 +326,8 @@ def options_of_groups() -> dict[str, dict[str, str]]:
     return {**groups, **switched}
 
 
-def test_each_set_of_options_opens(photos: Volume) -> None:
-    """One after the other, on a volume that is open all the while."""
+def test_volume_opens_with_every_glusterd_option_group(photos: Volume) -> None:
+    """The groups are applied in turn, while one client stays open throughout."""
     gluster = photos.cluster.gluster
     with volgraph.open_sync(photos.url) as before:
         for name, options in options_of_groups().items():
@@ -348,7 +352,7 @@ def test_each_set_of_options_opens(photos: Volume) -> None:
         (("replica", "3"), {"client_ssl": "on"}, "/etc/ssl/glusterfs.ca"),
     ],
 )
-def test_a_volume_that_would_look_wrong_is_refused(
+def test_unsupported_volume_is_refused_with_reason(
     cluster: Cluster, kind: tuple[str, ...], options: dict[str, str], why: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     volume = cluster.volume("no", *kind, bricks=3, start=False)
@@ -356,9 +360,9 @@ def test_a_volume_that_would_look_wrong_is_refused(
         if options:
             volume.set(**options)
         assert main(["ls", volume.url]) == 1
-        said = capsys.readouterr().err
-        assert why in said
-        assert "leave" not in said
+        stderr = capsys.readouterr().err
+        assert why in stderr
+        assert "leave" not in stderr
     finally:
         cluster.gluster("volume", "delete", volume.name)
 
@@ -368,31 +372,33 @@ def test_status_has_no_warning_about_real_bricks(photos: Volume, capsys: pytest.
     assert "first release" not in capsys.readouterr().out
 
 
-def test_a_mount_that_is_writing_is_taken_for_no_dead_client(photos: Volume, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No heal runs, as for `volgraph status`. On a busy machine that of the start would meet the file, and wait."""
+def test_active_glusterfs_writer_does_not_degrade_health(photos: Volume, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Heals are off, as in `volgraph status`. On a busy machine the startup heal would wait for the file."""
     monkeypatch.setattr(HealDaemon, "wake", lambda self: None)
     with mounted(photos) as mount, volgraph.open_sync(photos.url) as vol:
         writes = ["dd", f"of={mount.path}/being-written", "bs=1", "status=none"]
         with subprocess.Popen(writes, stdin=subprocess.PIPE, bufsize=0) as writer:
 
-            def is_marked() -> bool:
+            def is_dirty() -> bool:
                 writer.stdin.write(b"x")
                 with suppress(OSError):
                     return any(os.getxattr(photos.bricks[0] / "being-written", "trusted.afr.dirty"))
                 return False
 
             for _ in range(3):
-                wait_until(is_marked, "the mount has marked the file")
+                wait_until(is_dirty, "the mount has marked the file")
                 assert vol.health().verdict == "healthy"
         assert writer.returncode == 0
 
 
-def test_errors_name_the_next_step(cluster: Cluster, photos: Volume, capsys: pytest.CaptureFixture[str]) -> None:
+def test_cluster_connection_errors_include_hints(
+    cluster: Cluster, photos: Volume, capsys: pytest.CaptureFixture[str]
+) -> None:
     cluster.volume("stopped", "replica", "3", bricks=3, start=False)
 
     assert main(["ls", f"gluster://{cluster.host}/photoz:/"]) == 1
-    assert "has no volume photoz" in (said := capsys.readouterr().err)
-    assert photos.name in said
+    assert "has no volume photoz" in (stderr := capsys.readouterr().err)
+    assert photos.name in stderr
     assert main(["ls", f"gluster://{cluster.host}/stopped:/"]) == 1
     assert "run: gluster volume start stopped force\n" in capsys.readouterr().err
     photos.set(server_allow_insecure="off")
@@ -403,8 +409,8 @@ def test_errors_name_the_next_step(cluster: Cluster, photos: Volume, capsys: pyt
         photos.set(server_allow_insecure="on")
 
 
-def test_a_mirror_of_a_volume_and_a_local_directory_has_no_false_conflicts(cluster: Cluster, tmp_path: Path) -> None:
-    """glusterd lets the bricks compare by SHA-256, and a local disk does by MD5."""
+def test_cluster_and_local_mirror_has_no_false_checksum_conflicts(cluster: Cluster, tmp_path: Path) -> None:
+    """glusterd configures SHA-256 checksums, while a local brick uses MD5."""
     volume = cluster.volume("checksums", "replica", "3", bricks=3)
     mirrored_with_a_directory(volume, tmp_path)
     with volgraph.open_sync(volume.url) as vol:
@@ -420,8 +426,8 @@ def test_a_mirror_of_a_volume_and_a_local_directory_has_no_false_conflicts(clust
     assert (tmp_path / "local/from before/file").read_bytes() == b"old" * 100_000
 
 
-def test_a_local_copy_of_a_volume_of_one_brick_gets_what_it_has_missed(cluster: Cluster, tmp_path: Path) -> None:
-    """The brick's index lists no marks of a mirror above."""
+def test_local_replica_is_healed_from_single_brick_volume(cluster: Cluster, tmp_path: Path) -> None:
+    """The brick's index does not list the pending counters of a mirror above it."""
     spec = mirrored_with_a_directory(cluster.volume("single", bricks=1), tmp_path)
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/changed", b"old")
@@ -437,10 +443,8 @@ def test_a_local_copy_of_a_volume_of_one_brick_gets_what_it_has_missed(cluster: 
     assert not (tmp_path / "local/removed").exists()
 
 
-def test_a_mirror_knows_a_volume_and_what_was_missed_after_it_has_moved_to_another_brick(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    """GlusterFS takes no `trusted.afr.*` of a file along, and no attribute of a directory."""
+def test_pending_heals_survive_cluster_migration_to_another_brick(cluster: Cluster, tmp_path: Path) -> None:
+    """GlusterFS migrates neither a file's `trusted.afr.*` nor any xattr of a directory."""
     volume = cluster.volume("moving", bricks=1)
     spec = mirrored_with_a_directory(volume, tmp_path)
     with volgraph.open_sync(spec) as vol:
@@ -450,7 +454,9 @@ def test_a_mirror_knows_a_volume_and_what_was_missed_after_it_has_moved_to_anoth
         vol.write_bytes("/changed", b"new")
         vol.write_bytes("/made", b"new")
     (tmp_path / "away").rename(tmp_path / "local")
-    old, new = (f"{cluster.host}:{folder}" for folder in (volume.bricks[0], volume.bricks[0].with_name("moving1")))
+    old, new = (
+        f"{cluster.host}:{directory}" for directory in (volume.bricks[0], volume.bricks[0].with_name("moving1"))
+    )
     cluster.gluster("volume", "add-brick", "moving", new, "force")
     cluster.gluster("volume", "remove-brick", "moving", old, "start")
     wait_until(lambda: "completed" in cluster.gluster("volume", "remove-brick", "moving", old, "status"), "moved")

@@ -1,4 +1,4 @@
-"""Files that are cut into blocks, on a real cluster of two mirrors. A real mount reads ours, and we read its files."""
+"""Sharded files on a real cluster of two mirrors. volgraph and a GlusterFS mount read each other's files."""
 
 import os
 import time
@@ -31,7 +31,7 @@ def markers(volume: Volume) -> list[str]:
     return [path.name for brick in volume.bricks for path in brick.glob(".shard/.remove_me/*")]
 
 
-def test_a_mount_reads_a_short_file_of_a_volume_that_it_has_never_written(images: Volume) -> None:
+def test_glusterfs_reads_small_file_on_fresh_sharded_volume(images: Volume) -> None:
     assert not any((brick / ".shard").exists() for brick in images.bricks), "this test needs the volume new"
     with mounted(images) as mount, volgraph.open_sync(images.url) as vol:
         vol.write_bytes("/short", b"hello world")
@@ -39,7 +39,7 @@ def test_a_mount_reads_a_short_file_of_a_volume_that_it_has_never_written(images
         vol.unlink("/short")
 
 
-def test_each_reads_the_blocks_that_the_other_has_written(images: Volume) -> None:
+def test_volgraph_and_glusterfs_read_each_others_shards(images: Volume) -> None:
     data = os.urandom(40 * MIB)
     with mounted(images) as mount, volgraph.open_sync(images.url) as vol:
         vol.write_bytes("/ours", data)
@@ -49,7 +49,7 @@ def test_each_reads_the_blocks_that_the_other_has_written(images: Volume) -> Non
 
         one, two = (mount.path / name for name in ("ours", "theirs"))
         assert one.stat().st_blocks == vol.stat("/ours").st_blocks == 40 * MIB // 512
-        # GlusterFS counts what it writes itself: now and then a disk has not given out all blocks by then.
+        # GlusterFS counts blocks as it writes, and the disk may not have allocated all of them by then.
         assert two.stat().st_blocks == vol.stat("/theirs").st_blocks
         assert sorted(vol.listdir("/")) == sorted(os.listdir(mount.path)) == ["ours", "theirs"]
         with pytest.raises(PermissionError):
@@ -60,7 +60,7 @@ def test_each_reads_the_blocks_that_the_other_has_written(images: Volume) -> Non
             assert len([block for block in blocks(images) if block.replace("-", "").startswith(gfid)]) == 9
 
 
-def test_each_sees_what_the_other_cuts_and_overwrites(images: Volume) -> None:
+def test_both_clients_see_truncation_and_overwrite_of_shards(images: Volume) -> None:
     """The kernel keeps the contents until the file has a new time, whichever block was changed."""
     data = os.urandom(13 * MIB)
     with mounted(images, "contents") as mount, volgraph.open_sync(images.url) as vol:
@@ -87,7 +87,7 @@ def test_each_sees_what_the_other_cuts_and_overwrites(images: Volume) -> None:
         assert vol.read_bytes("/changed") == expected[:5]
 
 
-def test_sparse_files_take_no_space(images: Volume) -> None:
+def test_sparse_files_allocate_only_written_shards(images: Volume) -> None:
     before = blocks(images)
     with mounted(images) as mount, volgraph.open_sync(images.url) as vol:
         with vol.open("/ours-far", "w") as ours:
@@ -110,9 +110,9 @@ def test_two_appenders_lose_no_line(images: Volume) -> None:
         assert one.read_bytes("/log")[BLOCK - 1000 :] == b"".join(b"%099d\n" % number for number in range(20))
 
 
-def test_a_mount_and_volgraph_append_at_once_within_the_first_block(images: Volume) -> None:
+def test_concurrent_appends_with_glusterfs_in_first_shard_lose_nothing(images: Volume) -> None:
     lines = [b"%09d\n" % number for number in range(80)]
-    with mounted(images) as mount, volgraph.open_sync(images.url) as vol, ThreadPoolExecutor(1) as beside:
+    with mounted(images) as mount, volgraph.open_sync(images.url) as vol, ThreadPoolExecutor(1) as pool:
         vol.write_bytes("/shared", b"")
 
         def append(opened: Callable[[], Any], lines: list[bytes]) -> None:
@@ -120,13 +120,13 @@ def test_a_mount_and_volgraph_append_at_once_within_the_first_block(images: Volu
                 with opened() as file:
                     file.write(line)
 
-        theirs = beside.submit(append, lambda: open(mount.path / "shared", "ab"), lines[::2])  # noqa: SIM115
+        theirs = pool.submit(append, lambda: open(mount.path / "shared", "ab"), lines[::2])  # noqa: SIM115
         append(lambda: vol.open("/shared", "a"), lines[1::2])
         theirs.result()
         assert sorted(vol.read_bytes("/shared").splitlines(True)) == lines
 
 
-def test_the_blocks_go_when_nobody_has_the_file_open(images: Volume) -> None:
+def test_shards_are_deleted_only_after_last_close(images: Volume) -> None:
     with mounted(images) as mount, volgraph.open_sync(images.url) as vol:
         for path in vol.listdir("/"):
             vol.unlink(f"/{path}")

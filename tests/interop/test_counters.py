@@ -1,4 +1,4 @@
-"""What our replication leaves on disk after a failure is what GlusterFS's leaves after the same, counter by counter."""
+"""After the same failure, volgraph and GlusterFS leave the same changelog counters on disk."""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
@@ -50,7 +50,7 @@ def name_of(played: tuple[History, bool]) -> str:
 
 @pytest.fixture(scope="module")
 def mirror_of(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MirrorOf]:
-    """One for each number and kind of bricks."""
+    """Return a function that provides a mirror, shared by histories with the same number and kind of bricks."""
     require_gluster(tmp_path_factory.mktemp("probe"))
     require_gfapi()
     made: dict[tuple[int, bool], Mirror] = {}
@@ -59,8 +59,8 @@ def mirror_of(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MirrorOf]:
         def given(history: History) -> Mirror:
             key = history.copies, history.troubled
             if key not in made:
-                folder = tmp_path_factory.mktemp("mirror") / "bricks"
-                made[key] = running.enter_context(running_mirror(folder, history.copies, troubled=history.troubled))
+                directory = tmp_path_factory.mktemp("mirror") / "bricks"
+                made[key] = running.enter_context(running_mirror(directory, history.copies, troubled=history.troubled))
             return made[key]
 
         yield given
@@ -69,44 +69,44 @@ def mirror_of(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MirrorOf]:
 @attrs.frozen
 class Outcome:
     left: list[Left]
-    answers: list[tuple[tuple[str | int, ...], str]]
+    results: list[tuple[tuple[str | int, ...], str]]
 
 
-def played(kind: Kind, history: History, optimistic: bool, where: Mirror) -> Outcome:
-    where.mend()
+def played(kind: Kind, history: History, optimistic: bool, mirror: Mirror) -> Outcome:
+    mirror.mend()
     top = f"{history.name}-{kind}-{optimistic}"
     options: dict[str, Option] = {"optimistic-change-log": "on" if optimistic else "off", "self-heal-daemon": "off"}
-    play = Play(kind, where, top, options)
+    play = Play(kind, mirror, top, options)
     try:
         history.play(play)
         play.finish()
     finally:
         play.leave()
-    return Outcome(left_on(where.directories, top), play.answers)
+    return Outcome(left_on(mirror.directories, top), play.answers)
 
 
 @pytest.mark.parametrize("case", CASES, ids=name_of)
-def test_a_history_leaves_what_it_leaves_with_glusterfs(case: tuple[History, bool], mirror_of: MirrorOf) -> None:
+def test_failure_history_leaves_same_counters_as_glusterfs(case: tuple[History, bool], mirror_of: MirrorOf) -> None:
     history, optimistic = case
-    where = mirror_of(history)
-    theirs, ours = (played(kind, history, optimistic, where) for kind in ("theirs", "ours"))
+    mirror = mirror_of(history)
+    theirs, ours = (played(kind, history, optimistic, mirror) for kind in ("theirs", "ours"))
     known = differences_of(history, optimistic)
 
     differing: dict[str, Difference] = {}
     for number, (real, own) in enumerate(zip(theirs.left, ours.left, strict=True)):
-        brick = where.directories[number].name
+        brick = mirror.directories[number].name
         differing |= check_objects(real, own, known, brick)
         check_indices(real, brick)
         check_indices(own, brick)
         check_changed_names(real, own, known)
-    check_answers(theirs, ours, differing)
+    check_results(theirs, ours, differing)
     check_all_differ(known, differing)
     found = [each for left in ours.left for each in left.objects.values()]
     print(f"\n{name_of(case)}: {len(found)} objects, {sum(bool(each.marks) for each in found)} of them marked")
 
 
 def check_objects(theirs: Left, ours: Left, known: Mapping[str, Difference], brick: str) -> dict[str, Difference]:
-    """Equal, or different in the way that is known. Gives what differs."""
+    """Assert that objects are equal or differ in a known way, and return the differences."""
     differing = {}
     for path in sorted(theirs.objects.keys() | ours.objects.keys()):
         real = names_twice(theirs.objects.get(path, NOTHING))
@@ -120,15 +120,17 @@ def check_objects(theirs: Left, ours: Left, known: Mapping[str, Difference], bri
 
 
 def check_indices(left: Left, brick: str) -> None:
-    """Every mark can be found, and nothing else is listed: what somebody missed, and what ended in doubt."""
+    """Assert that the indices list exactly the objects with pending counters and dirty flags."""
     blamed = {path for path, found in left.objects.items() if found.marks.keys() - {"dirty"}}
-    doubtful = {path for path, found in left.objects.items() if "dirty" in found.marks}
-    assert left.indices == {"xattrop": blamed, "dirty": doubtful}, brick
+    dirty = {path for path, found in left.objects.items() if "dirty" in found.marks}
+    assert left.indices == {"xattrop": blamed, "dirty": dirty}, brick
 
 
 def check_changed_names(theirs: Left, ours: Left, known: Mapping[str, Difference]) -> None:
-    """Where names are listed, the same ones are. But our bricks show no list to GlusterFS's healers: so these are to
-    compare whole directories."""
+    """Assert that the entry-change indices agree where both exist.
+
+    volgraph's bricks expose no such index, so their blame must make GlusterFS compare whole directories.
+    """
     for path in {path for path, names in theirs.changed_names.items() if names} - known.keys():
         assert not ours.changed_names or ours.changed_names.get(path) == theirs.changed_names[path], path
         blame = [counters for key, counters in ours.objects[path].marks.items() if key != "dirty"]
@@ -136,21 +138,20 @@ def check_changed_names(theirs: Left, ours: Left, known: Mapping[str, Difference
         assert all(data == entry for data, _, entry in blame)
 
 
-def check_answers(theirs: Outcome, ours: Outcome, differing: Mapping[str, Difference]) -> None:
+def check_results(theirs: Outcome, ours: Outcome, differing: Mapping[str, Difference]) -> None:
     places = {path.partition("/")[0] for path, difference in differing.items() if difference in OTHER_ANSWERS}
-    for (step, real), (same_step, own) in zip(theirs.answers, ours.answers, strict=True):
+    for (step, real), (same_step, own) in zip(theirs.results, ours.results, strict=True):
         assert step == same_step
-        assert real == own or step[0] in places, f"{step}: GlusterFS answered {real}, ours {own}"
+        assert real == own or step[0] in places, f"{step}: GlusterFS returned {real}, ours {own}"
 
 
 def check_all_differ(known: Mapping[str, Difference], differing: Mapping[str, Difference]) -> None:
-    """What is named as different is different: the page tells no tales."""
+    """Assert that every documented difference really occurs."""
     assert set(known) - {ALL} <= set(differing)
     assert set(known.values()) == set(differing.values())
 
 
-def test_one_count_more_or_a_mark_that_is_listed_nowhere_is_found() -> None:
-    """The comparison itself."""
+def test_comparison_detects_wrong_counter_or_index_entry() -> None:
     good = Left({"d": Found("directory", {"1": (1, 0, 1)})}, {"xattrop": {"d"}, "dirty": set()}, {})
     for marks in ({"1": (1, 0, 2)}, {"0": (1, 0, 1)}, {}, {"1": (1, 0, 1), "dirty": (0, 0, 1)}):
         bad = attrs.evolve(good, objects={"d": Found("directory", marks)})
@@ -165,7 +166,7 @@ def test_one_count_more_or_a_mark_that_is_listed_nowhere_is_found() -> None:
             check_indices(bad, "b0")
 
 
-def test_the_page_of_compared_histories_is_as_the_tests_have_it() -> None:
+def test_documented_differences_match_tested_histories() -> None:
     assert PAGE.read_text() == page()
     used = {each for history, optimistic in PLAYED for each in differences_of(history, optimistic).values()}
-    assert used == set(DIFFERENCES), "each difference is one of some history"
+    assert used == set(DIFFERENCES), "each difference must occur in some history"

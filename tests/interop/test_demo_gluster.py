@@ -1,4 +1,4 @@
-"""`volgraph demo --gluster` shows what it promises, and leaves no program and no file behind."""
+"""`volgraph demo --gluster` passes its checks, and leaves no process or log file behind."""
 
 import subprocess
 from pathlib import Path
@@ -8,7 +8,7 @@ from tests.support.gluster.mounts import volgraph
 from tests.support.gluster.real_gluster import require_gluster
 
 
-def test_the_demo_passes_all_its_checks(tmp_path: Path) -> None:
+def test_gluster_demo_passes_and_cleans_up(tmp_path: Path) -> None:
     require_gluster(tmp_path)
     done = volgraph("demo", "--gluster", seconds=240)
 

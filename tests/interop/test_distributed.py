@@ -1,5 +1,4 @@
-"""Distributed volumes of a GlusterFS cluster: this client and a real mount find each other's files, on the same
-bricks."""
+"""Distributed volumes of a GlusterFS cluster: volgraph and a real mount place and find files identically."""
 
 import errno
 import os
@@ -26,18 +25,20 @@ from volgraph.translators.cluster.distribute.layout import LAYOUT_KEY, LINKTO_KE
 
 @pytest.fixture(scope="module")
 def three(cluster: Cluster) -> Volume:
-    """Over three bricks."""
+    """A volume distributed over three bricks."""
     return cluster.volume("three", bricks=3)
 
 
 @pytest.fixture(scope="module")
 def pairs(cluster: Cluster) -> Volume:
-    """Over two pairs of copies."""
+    """A volume distributed over two replica pairs."""
     return cluster.volume("pairs", "replica", "2", bricks=4)
 
 
 @pytest.mark.parametrize("name", ["three", "pairs"])
-def test_each_reads_all_that_the_other_has_written(name: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_volgraph_and_glusterfs_share_files_on_distributed_volume(
+    name: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
     volume: Volume = request.getfixturevalue(name)
     (plain := tmp_path / "plain").mkdir()
     in_child(fill_a_little, plain)
@@ -59,24 +60,24 @@ def test_each_reads_all_that_the_other_has_written(name: str, request: pytest.Fi
         assert vol.listdir("/") == os.listdir(mount.path) == []
 
 
-def names_on(brick: Path, folder: str) -> dict[str, str]:
-    """What one brick has in a directory: by name, where its link file leads, or "" for a file."""
+def names_on(brick: Path, directory: str) -> dict[str, str]:
+    """Map each entry of a brick's directory to the target of its link file, or to "" for a data file."""
     found = {}
-    for path in (brick / folder).iterdir():
+    for path in (brick / directory).iterdir():
         is_link = path.is_file() and path.stat().st_mode & 0o7777 == 0o1000
         found[path.name] = os.getxattr(path, LINKTO_KEY).decode() if is_link else ""
     return found
 
 
-def test_names_stand_on_the_same_bricks_whoever_makes_them(three: Volume) -> None:
+def test_entry_placement_matches_glusterfs(three: Volume) -> None:
     """Random names, temporary names of rsync, renames and hard links: no brick differs."""
-    chance = random.Random(5)
+    rng = random.Random(5)
     letters = "abcdefghijklmnopqrstuvwxyz0123456789-_. \u00e9\u00df\u65e5"
-    names = ["".join(chance.choices(letters, k=chance.randint(3, 60))) for _ in range(60)]
+    names = ["".join(rng.choices(letters, k=rng.randint(3, 60))) for _ in range(60)]
     names += [".photo.jpg.Xy12zz", ".q.w.e", ".one.two.three"]
     with mounted(three) as mount, volgraph.open_sync(three.url) as vol:
-        for folder in ("ours", "theirs"):
-            (mount.path / folder).mkdir()
+        for directory in ("ours", "theirs"):
+            (mount.path / directory).mkdir()
         for brick in three.bricks:
             os.setxattr(brick / "ours", LAYOUT_KEY, os.getxattr(brick / "theirs", LAYOUT_KEY))
         for name in names:
@@ -93,26 +94,28 @@ def test_names_stand_on_the_same_bricks_whoever_makes_them(three: Volume) -> Non
             os.unlink(mount.path / "theirs" / name)
         for brick in three.bricks:
             assert names_on(brick, "ours") == names_on(brick, "theirs")
-        for folder in ("/ours", "/theirs"):
-            vol.rmtree(folder)
+        for directory in ("/ours", "/theirs"):
+            vol.rmtree(directory)
 
 
 async def rename_on_one_child(url: str, old: bytes, new: bytes) -> None:
-    """Leave a directory as a client does that dies after the first step."""
+    """Rename a directory on one child only, like a client that dies after the first step."""
     async with volgraph.open(url) as vol:
         top = next(node for node in vol.graph.nodes if isinstance(node, Distribute))
         first = await child_for_new(top.dht, Loc(parent=ROOT_GFID, name=new))
         await first.rename(top.dht.own_call(), Loc(parent=ROOT_GFID, name=old), Loc(parent=ROOT_GFID, name=new))
 
 
-@pytest.mark.parametrize("looks", ["old", "new"])
+@pytest.mark.parametrize("accessed", ["old", "new"])
 @pytest.mark.parametrize("who", ["this client", "a mount"])
 @pytest.mark.parametrize("name", ["three", "pairs"])
-def test_a_directory_that_is_half_renamed_loses_no_file(
-    name: str, who: str, looks: str, request: pytest.FixtureRequest
+def test_half_renamed_directory_loses_no_file(
+    name: str, who: str, accessed: str, request: pytest.FixtureRequest
 ) -> None:
-    """A brick of GlusterFS makes a second directory with the same gfid if it is told to, and then the files are hidden.
-    A mount that looks at one of the names does tell it to: that is mended, too."""
+    """A GlusterFS brick creates a second directory with the same gfid on request, which hides the files.
+
+    A mount makes that request when it looks up either name, so volgraph must repair that as well.
+    """
     volume: Volume = request.getfixturevalue(name)
     texts = {f"{number}": b"%d" % number for number in range(12)}
     with volgraph.open_sync(volume.url) as vol:
@@ -122,10 +125,10 @@ def test_a_directory_that_is_half_renamed_loses_no_file(
     anyio.run(rename_on_one_child, volume.url, b"old", b"new")
     if who == "a mount":
         with mounted(volume) as mount:
-            failed(os.listdir, mount.path / looks)
+            failed(os.listdir, mount.path / accessed)
     with volgraph.open_sync(volume.url) as vol:
         if who == "this client":
-            assert failed(vol.listdir, f"/{looks}") in (0, errno.ENOENT)
+            assert failed(vol.listdir, f"/{accessed}") in (0, errno.ENOENT)
         else:
             for each in vol.listdir("/"):
                 failed(vol.stat, f"/{each}")
@@ -135,20 +138,20 @@ def test_a_directory_that_is_half_renamed_loses_no_file(
         assert vol.listdir("/") == []
 
 
-def test_without_a_brick_its_files_are_missed_and_the_rest_goes_on(three: Volume) -> None:
+def test_dead_brick_makes_only_its_own_files_unavailable(three: Volume) -> None:
     with mounted(three) as mount, volgraph.open_sync(three.url) as vol:
         for number in range(12):
             vol.write_bytes(f"/{number}", b"text")
-        away = sorted(os.listdir(three.bricks[1]))
+        offline = sorted(os.listdir(three.bricks[1]))
         three.kill_brick(1)
         wait_until(lambda: failed(vol.listdir, "/") == errno.ENOTCONN, "the listing says that names may be missing")
         for number in range(12):
-            expected = errno.ENOTCONN if str(number) in away else 0
+            expected = errno.ENOTCONN if str(number) in offline else 0
             assert failed(vol.read_bytes, f"/{number}") == expected
         made = [name for name in map(chr, range(97, 117)) if failed(vol.mkdir, f"/{name}") == 0]
         assert made
         assert all(os.path.isdir(mount.path / name) for name in made)
-        vol.write_bytes(f"/{next(str(number) for number in range(12) if str(number) not in away)}", b"new")
+        vol.write_bytes(f"/{next(str(number) for number in range(12) if str(number) not in offline)}", b"new")
 
         three.start()
         wait_until(lambda: failed(vol.listdir, "/") == 0, "the brick is back")
@@ -161,7 +164,7 @@ def test_without_a_brick_its_files_are_missed_and_the_rest_goes_on(three: Volume
             assert sorted(os.listdir(mount.path / name)) == sorted(vol.listdir(f"/{name}")) == ["ours", "theirs"]
 
 
-def test_a_volume_grows_while_both_work(cluster: Cluster) -> None:
+def test_files_stay_usable_during_glusterfs_rebalance(cluster: Cluster) -> None:
     """Files move to the new brick while they are read, written, listed and held open."""
     volume = cluster.volume("grows", bricks=2)
     large = {f"/d/large{number}": bytearray(os.urandom(1 << 20) * 40) for number in range(2)}
@@ -175,20 +178,20 @@ def test_a_volume_grows_while_both_work(cluster: Cluster) -> None:
         new = volume.bricks[0].with_name("new")
         cluster.gluster("volume", "add-brick", volume.name, f"{cluster.host}:{new}", "force")
         cluster.gluster("volume", "rebalance", volume.name, "fix-layout", "start")
-        wait_until(lambda: is_over(volume), "the layouts are new")
+        wait_until(lambda: rebalance_finished(volume), "the layouts are new")
         wait_until(lambda: "grows-client-2" in str(vol.status()), "the new brick is known here")
         cluster.gluster("volume", "rebalance", volume.name, "start", "force")
         turn = 0
-        while turn < 3 or not is_over(volume):
+        while turn < 3 or not rebalance_finished(volume):
             turn += 1
             assert sorted(vol.listdir("/d")) == names
             for path, text in large.items():
-                at, said = turn * 70_000, b"ours %d" % turn
+                at, record = turn * 70_000, b"ours %d" % turn
                 if turn % 4 == 1:
                     with vol.open(path, "r+b") as file:
                         file.seek(at)
-                        file.write(said)
-                    text[at : at + len(said)] = said
+                        file.write(record)
+                    text[at : at + len(record)] = record
                 held[path].seek(at)
                 assert held[path].read(99) == text[at : at + 99]
                 assert (vol.stat(path).st_size, vol.stat(path).st_mode) == (len(text), 0o100644)
@@ -200,8 +203,8 @@ def test_a_volume_grows_while_both_work(cluster: Cluster) -> None:
         assert os.listdir(new / "d")
 
 
-def is_over(volume: Volume) -> bool:
-    """glusterd asks the process that moves the files. While that one is ending, there is no answer: ask again."""
+def rebalance_finished(volume: Volume) -> bool:
+    """Return whether the rebalance has finished. The query fails while the rebalance process is exiting."""
     try:
         return "in progress" not in volume.cluster.gluster("volume", "rebalance", volume.name, "status")
     except RuntimeError as error:
@@ -211,7 +214,7 @@ def is_over(volume: Volume) -> bool:
 
 
 @pytest.mark.parametrize("kind", [(), ("replica", "3")])
-def test_the_command_that_starts_a_dead_brick_is_told_and_helps(
+def test_status_suggests_command_that_restarts_dead_brick(
     cluster: Cluster, kind: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:
     volume = cluster.volume("dead-copy" if kind else "dead-part", *kind, bricks=3)
@@ -234,8 +237,8 @@ def test_the_command_that_starts_a_dead_brick_is_told_and_helps(
     assert capsys.readouterr().out.splitlines()[1].startswith("healthy")
 
 
-def test_an_open_file_shows_the_attributes_that_its_path_shows(three: Volume) -> None:
-    """A brick of GlusterFS hides its own from getxattr alone. `rsync -X` and `cp -a` ask the open file."""
+def test_fgetxattr_hides_same_internal_xattrs_as_getxattr(three: Volume) -> None:
+    """A GlusterFS brick filters only getxattr, but `rsync -X` and `cp -a` use fgetxattr."""
     planted = ("trusted.pgfid.a", "trusted.glusterfs.quota.dirty", *(f"trusted.glusterfs.a.{x}time" for x in "sx"))
 
     async def check() -> None:
@@ -260,8 +263,8 @@ def test_an_open_file_shows_the_attributes_that_its_path_shows(three: Volume) ->
 
 
 @pytest.mark.parametrize("name", ["three", "pairs"])
-def test_a_write_appends_if_its_flags_say_so(name: str, request: pytest.FixtureRequest) -> None:
-    """So a mount of volgraph appends. Its offset is where the kernel last saw the end."""
+def test_write_with_append_flag_ignores_offset(name: str, request: pytest.FixtureRequest) -> None:
+    """A volgraph mount appends this way. Its offset is only the size that the kernel last saw."""
     volume: Volume = request.getfixturevalue(name)
 
     async def check() -> None:
@@ -291,7 +294,7 @@ def test_a_write_appends_if_its_flags_say_so(name: str, request: pytest.FixtureR
     anyio.run(check)
 
 
-def test_a_directory_gets_its_quota_on_a_new_brick(cluster: Cluster) -> None:
+def test_directory_quota_is_copied_to_new_brick(cluster: Cluster) -> None:
     volume = cluster.volume("limited", bricks=1)
     with volgraph.open_sync(volume.url) as vol:
         vol.mkdir("/d")
@@ -304,5 +307,5 @@ def test_a_directory_gets_its_quota_on_a_new_brick(cluster: Cluster) -> None:
         main(["ls", f"{volume.url}:/d"])
         return (new / "d").exists()
 
-    wait_until(has_directory, "the new brick takes part")
+    wait_until(has_directory, "the new brick has the directory")
     assert os.getxattr(new / "d", key) == os.getxattr(volume.bricks[0] / "d", key)

@@ -1,7 +1,7 @@
-"""What a real ext4 keeps after a loss of power is what `survives(disk="ext4")` expects.
+"""The state of a real ext4 after a power loss is one that `check_crash_safety(disk="ext4")` models.
 
-After each call of a program the image of its disk is copied, as a loss of power leaves it: the copy lacks what the
-kernel has not written yet. It is mounted, and what is in it has to be one of the states that the model allows.
+The disk image is copied after each call, so the copy lacks whatever the kernel has not written yet. Each copy is
+mounted and compared with the states that the model allows.
 """
 
 import os
@@ -19,7 +19,7 @@ from volgraph.testing.crash.interception import Watch, standing_in
 from volgraph.testing.crash.model import ROOT, Born, Ext4Log, Image, losses
 
 
-class OnADisk(Watch):
+class SnapshottingWatch(Watch):
     """Really syncs, and copies the image of the disk after each call."""
 
     image = None
@@ -42,23 +42,23 @@ class OnADisk(Watch):
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")
 @pytest.mark.skipif(not shutil.which("mkfs.ext4"), reason="needs mkfs.ext4")
 @pytest.mark.parametrize("recipe", recipes.RECIPES)
-def test_a_real_ext4_keeps_what_the_model_says(recipe, tmp_path):
-    watch, disk = OnADisk(), tmp_path / "disk"
+def test_real_ext4_crash_states_are_allowed_by_model(recipe, tmp_path):
+    watch, disk = SnapshottingWatch(), tmp_path / "disk"
     disk.mkdir()
     watch.image = tmp_path / "image"
     watch.image.touch()
     os.truncate(watch.image, 16 << 20)
     subprocess.run(["mkfs.ext4", "-q", watch.image], check=True)
     with mounted(watch.image, disk):
-        folder = disk / "folder"
-        folder.mkdir()
+        directory = disk / "folder"
+        directory.mkdir()
         os.sync()
-        st = os.stat(folder)
+        st = os.stat(directory)
         log = Ext4Log(Image({ROOT: Born(st.st_mode)}))
-        with standing_in(watch.stand_ins()), watch.following(str(folder), log, {st.st_ino: ROOT}):
-            list(recipes.saving(recipes.RECIPES[recipe])(folder))
+        with standing_in(watch.stand_ins()), watch.following(str(directory), log, {st.st_ino: ROOT}):
+            list(recipes.saving(recipes.RECIPES[recipe])(directory))
     for calls in range(1, log.calls + 1):
         with mounted(f"{watch.image}.{calls}", disk):
-            kept = contents_of_folder(str(folder))
+            kept = contents_of_folder(str(directory))
         legal = (contents_of_image(loss.image(log)) for loss in losses(log, [calls], random.Random(0)))
         assert any(not differences(state, kept) for state in legal), f"after {watch.calls[calls - 1].text}: {kept}"

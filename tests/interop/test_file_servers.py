@@ -76,7 +76,7 @@ def url(path):
     return f"nfs://127.0.0.1/photos/{path}?version=4"
 
 
-def test_nfs_client_sees_the_whole_tree_and_writes_to_both_replicas(mount, tmp_path):
+def test_nfs_client_reads_tree_and_writes_both_replicas(mount, tmp_path):
     require("ganesha.nfsd", "nfs-ls")
     (tmp_path / "conf").write_text(RECIPES["text"] + "NFSV4 { Graceless = true; }\n")
     (tmp_path / "new").write_text("over NFS")
@@ -89,7 +89,7 @@ def test_nfs_client_sees_the_whole_tree_and_writes_to_both_replicas(mount, tmp_p
     assert [(mount.folder / brick / "nfs").read_text() for brick in "ab"] == ["over NFS"] * 2
 
 
-def test_smb_client_sees_the_whole_tree_and_writes_to_both_replicas(mount, tmp_path):
+def test_smb_client_reads_tree_and_writes_both_replicas(mount, tmp_path):
     require("smbd", "smbpasswd", "smbclient")
     (tmp_path / "conf").write_text(RECIPES["ini"])
     (tmp_path / "new").write_text("over SMB")

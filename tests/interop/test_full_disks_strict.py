@@ -55,7 +55,7 @@ def fill_disks():
 
 
 @pytest.mark.parametrize(("before", "during"), [("", ""), ("", "c"), ("c", "a")], ids=["healthy", "outage", "rolling"])
-async def test_unlink_frees_space(s, before, during):
+async def test_unlink_frees_space_on_full_disks(s, before, during):
     await s.cut(before)
     for number in range(15):
         await s.vol.mkdir(f"/d/directory{number}")

@@ -49,7 +49,7 @@ def fail_with_the_mode(client: Gfapi) -> None:
     raise LookupError(client.stat("/").st_mode)
 
 
-def test_every_call_does_on_the_brick_what_it_says(volfile: Path, tmp_path: Path) -> None:
+def test_gfapi_calls_take_effect_on_brick(volfile: Path, tmp_path: Path) -> None:
     found = in_child(volfile, every_call, log=tmp_path / "gfapi.log")
 
     on_brick = (tmp_path / "b0/file").stat()
@@ -58,19 +58,19 @@ def test_every_call_does_on_the_brick_what_it_says(volfile: Path, tmp_path: Path
     assert sorted(name for name in os.listdir(tmp_path / "b0") if name[0] != ".") == ["file"]
 
 
-def test_an_error_of_the_client_comes_back_with_its_errno(volfile: Path, tmp_path: Path) -> None:
+def test_gfapi_error_propagates_with_errno(volfile: Path, tmp_path: Path) -> None:
     with pytest.raises(OSError) as caught:
         in_child(volfile, size_of, "/none", log=tmp_path / "gfapi.log")
 
     assert caught.value.errno == errno.ENOENT
 
 
-def test_any_other_failure_in_the_child_is_told(volfile: Path, tmp_path: Path) -> None:
+def test_child_process_exception_is_raised_as_runtime_error(volfile: Path, tmp_path: Path) -> None:
     with pytest.raises(RuntimeError, match=f"LookupError: {stat.S_IFDIR | 0o755}"):
         in_child(volfile, fail_with_the_mode, log=tmp_path / "gfapi.log")
 
 
-def test_a_lone_client_volume_answers_too(gluster: Gluster, tmp_path: Path) -> None:
+def test_gfapi_works_with_bare_client_volume(gluster: Gluster, tmp_path: Path) -> None:
     require_gfapi()
     brick = gluster.brick("b0")
     (brick.directory / "file").write_bytes(b"12345")

@@ -1,7 +1,7 @@
-"""A brick on a network file system whose server stops answering takes nothing else down, and comes back.
+"""A brick on a hung network file system blocks nothing else, and recovers.
 
-The file system is a real GlusterFS volume: one brick of a mirror of ours lies on its FUSE mount. Its `glusterfsd` is
-stopped (SIGSTOP), so that every system call on the mount waits, for ever, in the kernel.
+One brick of the mirror is stored on a GlusterFS FUSE mount. Its `glusterfsd` gets SIGSTOP, so that every system call on
+the mount blocks in the kernel indefinitely.
 """
 
 import os
@@ -38,7 +38,7 @@ class Remote:
 
     @contextmanager
     def stopped(self) -> Iterator[None]:
-        """Within, nothing on the mount answers."""
+        """Make every call on the mount hang within the block."""
         self.server.freeze()
         try:
             yield
@@ -48,8 +48,7 @@ class Remote:
 
 @pytest.fixture
 def remote(gluster: Gluster) -> Iterator[Remote]:
-    """However the test ends, the server goes on before it is told to end: a stopped one would hold the mount, and every
-    thread of ours that waits for it."""
+    """Always resume the server before teardown: a stopped one would block the mount and every thread that uses it."""
     server = gluster.brick("server")
     port, volume = server.remote
     mount = gluster.mount("mnt", client_volume("remote", port, volume, ping_timeout=600))
@@ -61,19 +60,19 @@ def remote(gluster: Gluster) -> Iterator[Remote]:
         server.thaw()
 
 
-async def told(volume: volgraph.Volume, name: str, state: State) -> None:
+async def wait_for_state(volume: volgraph.Volume, name: str, state: State) -> None:
     with anyio.fail_after(HANG_SECONDS):
         while volume.graph.node(name).state is not state:
             await volume.graph.next_change()
 
 
-def mirror_over(remote: Remote, folder: Path, io_timeout: float = IO_TIMEOUT) -> Afr:
+def mirror_over(remote: Remote, directory: Path, io_timeout: float = IO_TIMEOUT) -> Afr:
     far = Posix("far", directory=str(remote.directory), metadata="sidecar", io_timeout=io_timeout)
-    return Afr("mirror", [Posix("near", directory=str(folder / "near")), far])
+    return Afr("mirror", [Posix("near", directory=str(directory / "near")), far])
 
 
 @pytest.mark.both_loops
-async def test_a_mirror_goes_on_while_the_file_system_of_one_brick_hangs(remote: Remote, tmp_path: Path) -> None:
+async def test_mirror_stays_available_while_one_file_system_hangs(remote: Remote, tmp_path: Path) -> None:
     (tmp_path / "near").mkdir()
     names = [f"file{number}" for number in range(20)]
     async with volgraph.open(mirror_over(remote, tmp_path), wait=NEVER) as volume:
@@ -89,14 +88,14 @@ async def test_a_mirror_goes_on_while_the_file_system_of_one_brick_hangs(remote:
                 assert time.monotonic() - start >= IO_TIMEOUT
             assert "io-timeout" in far.down_reason
             assert await volume.read_bytes("/before") == b"before"
-        await told(volume, "far", State.UP)
+        await wait_for_state(volume, "far", State.UP)
         assert (await volume.heal()).clean
     for name in ["before", *names]:
         assert (remote.directory / name).read_bytes() == (tmp_path / "near" / name).read_bytes()
     assert set(os.listdir(remote.directory)) == {".glusterfs", "before", *names}
 
 
-async def test_a_call_that_hangs_does_not_block_other_bricks(remote: Remote, tmp_path: Path) -> None:
+async def test_hung_call_does_not_block_other_bricks(remote: Remote, tmp_path: Path) -> None:
     for name in ("near", "other"):
         (tmp_path / name).mkdir()
     written = anyio.Event()
@@ -119,9 +118,7 @@ async def test_a_call_that_hangs_does_not_block_other_bricks(remote: Remote, tmp
     assert (remote.directory / "f").read_bytes() == b"text"
 
 
-async def test_a_mirror_starts_and_stops_while_the_file_system_of_one_brick_hangs(
-    remote: Remote, tmp_path: Path
-) -> None:
+async def test_mirror_starts_and_stops_while_one_file_system_hangs(remote: Remote, tmp_path: Path) -> None:
     (tmp_path / "near").mkdir()
     async with volgraph.open(mirror_over(remote, tmp_path), wait=NEVER) as volume:
         await volume.write_bytes("/f", b"old")
@@ -129,10 +126,10 @@ async def test_a_mirror_starts_and_stops_while_the_file_system_of_one_brick_hang
         async with volgraph.open(mirror_over(remote, tmp_path), wait=NEVER) as volume:
             assert volume.graph.node("far").state is State.DOWN
             await volume.write_bytes("/f", b"new")
-    for thread in threading.enumerate():  # what hung goes on, and gives the brick back
+    for thread in threading.enumerate():  # the hung threads resume and release the brick
         if thread.name.startswith("volgraph-pool"):
             await anyio.to_thread.run_sync(thread.join, HANG_SECONDS)
     async with volgraph.open(mirror_over(remote, tmp_path), wait=NEVER) as volume:
-        await told(volume, "far", State.UP)
+        await wait_for_state(volume, "far", State.UP)
         assert (await volume.heal()).clean
     assert (remote.directory / "f").read_bytes() == b"new"

@@ -1,5 +1,4 @@
-"""A mirror of ours over two servers: a real glusterfsd, and one of volgraph. Only the second one takes several calls in
-one message."""
+"""A mirror over a real glusterfsd and a volgraph server. Only the latter accepts chains of fops in one message."""
 
 from pathlib import Path
 
@@ -14,7 +13,7 @@ from volgraph.translators import Afr, Client
 pytestmark = pytest.mark.anyio
 
 
-def copy_on(remote: tuple[int, str], name: str) -> Client:
+def client_of(remote: tuple[int, str], name: str) -> Client:
     port, volume = remote
     return Client(name, remote_host="127.0.0.1", remote_port=port, remote_subvolume=volume)
 
@@ -27,10 +26,10 @@ def tree(directory: Path) -> dict[str, bytes | None]:
     }
 
 
-async def test_both_have_every_change(gluster: Gluster, tmp_path: Path) -> None:
+async def test_glusterfsd_and_volgraph_replicas_receive_every_change(gluster: Gluster, tmp_path: Path) -> None:
     theirs = gluster.brick("theirs")
     with our_server(tmp_path) as ours:
-        copies = [copy_on(theirs.remote, "theirs"), copy_on(ours.remote, "ours")]
+        copies = [client_of(theirs.remote, "theirs"), client_of(ours.remote, "ours")]
         async with volgraph.open(Afr("mirror", copies, self_heal_daemon=False)) as vol:
             assert [features_of(copy).native_server for copy in copies] == [False, True]
             await vol.mkdir("/folder")

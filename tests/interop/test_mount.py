@@ -1,4 +1,4 @@
-"""What programs do with files gives the same in a mounted mirror as in a plain directory."""
+"""File operations give the same results on a mount as in a plain directory."""
 
 import fcntl
 import mmap
@@ -41,15 +41,15 @@ STACKS = ("mirror", "local-and-served", "unify-of-mirrors", *STRICT_STACKS)
 
 @pytest.fixture(scope="module", params=soak_except(STACKS, ci=set(STACKS) - {"strict servers"}))
 def mount(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
-    folder = open_to_all(tmp_path_factory.mktemp("mount"))
+    directory = open_to_all(tmp_path_factory.mktemp("mount"))
     with ExitStack() as stack:
         if request.param in STRICT_STACKS:
-            yield stack.enter_context(stack_mounted(request.param, folder, "--allow-other"))
+            yield stack.enter_context(stack_mounted(request.param, directory, "--allow-other"))
             return
         spec = {"mirror": MIRROR, "unify-of-mirrors": UNIFY}.get(request.param)
         if spec is None:
-            spec = bricks("a") + stack.enter_context(served(folder, "b")) + afr_volume("mirror", "ab")
-        yield stack.enter_context(mounted(folder, "--allow-other", spec=spec))
+            spec = bricks("a") + stack.enter_context(served(directory, "b")) + afr_volume("mirror", "ab")
+        yield stack.enter_context(mounted(directory, "--allow-other", spec=spec))
 
 
 def unlinked_open_file(where: Path) -> object:
@@ -64,7 +64,7 @@ def unlinked_open_file(where: Path) -> object:
             return found.st_size, found.st_mode, found.st_nlink, again.read(), os.listdir(where)
 
 
-def truncated_without_a_name(where: Path) -> object:
+def truncate_unlinked_file(where: Path) -> object:
     with open(where / "f", "w+b", buffering=0) as file:
         file.write(b"contents")
         os.unlink(where / "f")
@@ -116,7 +116,7 @@ def append_switched_on_later(where: Path) -> object:
     return (where / "f").read_bytes()
 
 
-def appended_by_four(where: Path) -> object:
+def concurrent_appends(where: Path) -> object:
     program = (
         "import os, sys\nfor n in range(200): os.write(int(sys.argv[1]), b'%s %03d\\n' % (sys.argv[2].encode(), n))"
     )
@@ -145,7 +145,7 @@ def holes(where: Path) -> object:
         return places, failed(lambda: os.lseek(fd, 3 << 19, os.SEEK_DATA)), os.fstat(fd).st_size
 
 
-def allocated(where: Path) -> object:
+def fallocate_modes(where: Path) -> object:
     def fallocate(mode: str, *more: str) -> int:
         return subprocess.run(["fallocate", *more, mode, "-o", "4096", "-l", "8192", where / "f"]).returncode
 
@@ -157,14 +157,14 @@ def allocated(where: Path) -> object:
     return found
 
 
-def old_times(where: Path) -> object:
+def times_before_epoch(where: Path) -> object:
     (where / "f").touch()
     os.utime(where / "f", ns=(YEAR_1950 * 10**9 + 7, YEAR_1950 * 10**9 - 7))
     found = os.stat(where / "f")
     return found.st_atime_ns, found.st_mtime_ns
 
 
-def kinds(where: Path) -> object:
+def file_types(where: Path) -> object:
     (where / "f").write_bytes(b"file")
     os.link(where / "f", where / "hard")
     os.symlink("nowhere", where / "soft")
@@ -185,7 +185,7 @@ def kinds(where: Path) -> object:
     )
 
 
-def attributes(where: Path) -> object:
+def xattrs(where: Path) -> object:
     (where / "f").touch()
     os.setxattr(where / "f", "user.colour", b"blue")
     os.setxattr(where / "f", "user.empty", b"")
@@ -195,20 +195,20 @@ def attributes(where: Path) -> object:
     return os.listxattr(where / "f"), os.getxattr(where / "f", "user.colour"), again, missing
 
 
-def access_lists(where: Path) -> object:
-    """The list of a file counts, and is seen after a listing, too. That of a directory is inherited."""
+def acls(where: Path) -> object:
+    """A file's ACL is enforced, and is still visible after a listing. A directory's default ACL is inherited."""
 
-    def seen_by_another(path: Path) -> str:
+    def read_as_other_user(path: Path) -> str:
         return shell("cat $1", path, user=65534).stdout
 
-    def lists(path: Path) -> list[tuple[str, bytes]]:
+    def xattrs_of(path: Path) -> list[tuple[str, bytes]]:
         return [(name, os.getxattr(path, name)) for name in sorted(os.listxattr(path))]
 
     where.chmod(0o755)
-    path, folder = where / "f", where / "d"
+    path, directory = where / "f", where / "d"
     path.write_text("text")
     path.chmod(0o600)
-    found: list[object] = [seen_by_another(path), failed(os.getxattr, path, permissions.ACCESS)]
+    found: list[object] = [read_as_other_user(path), failed(os.getxattr, path, permissions.ACCESS)]
     entries = [
         (permissions.USER_OBJ, 6),
         (permissions.USER, 4, 65534),
@@ -218,29 +218,34 @@ def access_lists(where: Path) -> object:
     ]
     value = permissions.packed([permissions.AclEntry(*each) for each in entries])
     os.setxattr(path, permissions.ACCESS, value)
-    found += [seen_by_another(path), path.stat().st_mode, subprocess.run(["ls", "-l", where]).returncode, lists(path)]
-    folder.mkdir()
-    os.setxattr(folder, permissions.DEFAULT, value)
-    (folder / "new").write_text("text")
-    (folder / "sub").mkdir()
-    found += [lists(folder / each) for each in (".", "new", "sub")]
-    found += [(folder / each).stat().st_mode for each in ("new", "sub")]
+    found += [
+        read_as_other_user(path),
+        path.stat().st_mode,
+        subprocess.run(["ls", "-l", where]).returncode,
+        xattrs_of(path),
+    ]
+    directory.mkdir()
+    os.setxattr(directory, permissions.DEFAULT, value)
+    (directory / "new").write_text("text")
+    (directory / "sub").mkdir()
+    found += [xattrs_of(directory / each) for each in (".", "new", "sub")]
+    found += [(directory / each).stat().st_mode for each in ("new", "sub")]
     path.chmod(0o640)
     os.removexattr(path, permissions.ACCESS)
-    return found, lists(path), path.stat().st_mode, seen_by_another(path)
+    return found, xattrs_of(path), path.stat().st_mode, read_as_other_user(path)
 
 
 def capabilities(where: Path) -> object:
-    """A program keeps them until it is written to."""
+    """A write clears file capabilities."""
     (where / "f").write_text("x")
-    set_them = subprocess.run(["setcap", "cap_net_raw+ep", where / "f"]).returncode
+    status = subprocess.run(["setcap", "cap_net_raw+ep", where / "f"]).returncode
     before = os.listxattr(where / "f")
     with open(where / "f", "a") as file:
         file.write("y")
-    return set_them, before, os.listxattr(where / "f")
+    return status, before, os.listxattr(where / "f")
 
 
-def refusals(where: Path) -> object:
+def invalid_calls(where: Path) -> object:
     (where / "d/e").mkdir(parents=True)
     (where / "f").touch()
     return [
@@ -258,7 +263,7 @@ def refusals(where: Path) -> object:
     ]
 
 
-def moved_only_to_a_free_name(where: Path) -> object:
+def rename_noreplace(where: Path) -> object:
     program = """
 import ctypes, os, sys
 def move(old, new, flags):
@@ -286,7 +291,7 @@ def removed_while_listed(where: Path) -> object:
 
 
 def changed_while_listed(where: Path) -> object:
-    """Names that stay are listed once, whatever happens to others meanwhile."""
+    """Unchanged entries are listed exactly once, whatever happens to the others."""
     for number in range(400):
         (where / f"{'moved' if number % 2 else 'stays'}-{number:05}").touch()
     seen = []
@@ -299,7 +304,7 @@ def changed_while_listed(where: Path) -> object:
     return sorted(name for name in seen if name.startswith("stays")), len(os.listdir(where))
 
 
-def copied_in_the_kernel(where: Path) -> object:
+def copy_file_range(where: Path) -> object:
     data = os.urandom(300_000)
     (where / "f").write_bytes(data)
     source, target = os.open(where / "f", os.O_RDONLY), os.open(where / "g", os.O_WRONLY | os.O_CREAT)
@@ -309,7 +314,7 @@ def copied_in_the_kernel(where: Path) -> object:
     return count, (where / "g").read_bytes() == data[100:]
 
 
-def locked_as_it_is_open(where: Path) -> object:
+def locks_by_access_mode(where: Path) -> object:
     """flock(2) takes either lock through any open file, fcntl(2) does not."""
     (where / "f").touch()
     results = []
@@ -334,29 +339,29 @@ def temporary_files(where: Path) -> object:
 
 PROGRAMS = (
     unlinked_open_file,
-    truncated_without_a_name,
+    truncate_unlinked_file,
     rename_over_an_open_file,
     shared_memory,
     mapped_and_appended,
     append_switched_on_later,
-    appended_by_four,
+    concurrent_appends,
     holes,
-    allocated,
-    old_times,
-    kinds,
-    attributes,
-    access_lists,
+    fallocate_modes,
+    times_before_epoch,
+    file_types,
+    xattrs,
+    acls,
     capabilities,
-    refusals,
-    moved_only_to_a_free_name,
-    copied_in_the_kernel,
-    locked_as_it_is_open,
+    invalid_calls,
+    rename_noreplace,
+    copy_file_range,
+    locks_by_access_mode,
     temporary_files,
 )
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_a_program_sees_the_same_as_in_a_plain_directory(mount: Mounted, program: Callable[[Path], object]) -> None:
+def test_operations_on_mount_match_plain_directory(mount: Mounted, program: Callable[[Path], object]) -> None:
     compare(mount, program)
 
 
@@ -367,13 +372,13 @@ LISTINGS = soak_except(
 
 
 @pytest.mark.parametrize(("mount", "program"), LISTINGS, indirect=["mount"])
-def test_a_long_listing_is_the_same_as_in_a_plain_directory(mount: Mounted, program: Callable[[Path], object]) -> None:
+def test_listing_during_changes_matches_plain_directory(mount: Mounted, program: Callable[[Path], object]) -> None:
     compare(mount, program)
 
 
 def compare(mount: Mounted, program: Callable[[Path], object]) -> None:
     results = []
-    for above in (mount.plain, mount.path):
-        (above / program.__name__).mkdir()
-        results.append(program(above / program.__name__))
+    for root in (mount.plain, mount.path):
+        (root / program.__name__).mkdir()
+        results.append(program(root / program.__name__))
     assert results[1] == results[0]

@@ -50,7 +50,7 @@ def as_user(script: str, where: Path, *capabilities: str) -> subprocess.Complete
     return subprocess.run([*command, "sh", "-ec", script], cwd=where, capture_output=True, text=True, timeout=PATIENCE)
 
 
-def test_an_execute_only_program_runs_but_cannot_be_read(here: Path) -> None:
+def test_execute_only_program_runs_but_cannot_be_read(here: Path) -> None:
     shutil.copy("/bin/echo", here / "echo")
     (here / "echo").chmod(0o711)
     assert as_user("./echo hello", here).stdout == "hello\n"
@@ -73,7 +73,7 @@ SCRIPTS = {
 
 
 @pytest.mark.parametrize(("capability", "script"), SCRIPTS.values(), ids=SCRIPTS)
-def test_a_capability_works_as_on_a_local_disk(mount: Mounted, here: Path, capability: str, script: str) -> None:
+def test_process_capabilities_work_as_on_local_disk(mount: Mounted, here: Path, capability: str, script: str) -> None:
     results = []
     for where in (mount.plain / here.name, here):
         (where / "private").mkdir(0o700, parents=True)
@@ -158,7 +158,7 @@ def test_handles_survive_eviction_and_renames(mount: Mounted, here: Path) -> Non
 
 
 @pytest.mark.parametrize("evicted", [True, False])
-def test_a_handle_reads_nothing_that_a_replica_has_missed(tmp_path: Path, evicted: bool) -> None:
+def test_file_handle_never_reads_stale_replica(tmp_path: Path, evicted: bool) -> None:
     spec = mounts.bricks("ab").replace("/b\n", "/b\n  option health-check-interval 0.2\n")
     spec += volume("mirror", "cluster/afr", {"self-heal-daemon": "off"}, "b", "a")
     with mounted(tmp_path, "--cache", "600", spec=spec) as mount:
@@ -190,7 +190,7 @@ def next_entry(fd: int) -> tuple[bytes, int, int] | None:
 
 
 @pytest.mark.parametrize("names", ["", "abc"])
-def test_a_listing_has_both_dots_even_if_it_is_reopened_for_each_entry(here: Path, names: str) -> None:
+def test_listing_reopened_per_entry_includes_both_dot_entries(here: Path, names: str) -> None:
     for name in names:
         (here / name).touch()
     listed, offset = [], 0
@@ -209,7 +209,7 @@ def test_a_listing_has_both_dots_even_if_it_is_reopened_for_each_entry(here: Pat
 # --- signals ----------------------------------------------------------------------------------------------------------
 
 
-class Hanging(volgraph.Translator):
+class BlocksChanges(volgraph.Translator):
     """Holds back each mkdir and write until `resume` is set."""
 
     def __attrs_post_init__(self):
@@ -230,10 +230,10 @@ class Hanging(volgraph.Translator):
 
 
 @contextmanager
-def hanging_in(directory: Path, statement: str) -> Iterator[tuple[Hanging, subprocess.Popen[bytes]]]:
+def hanging_in(directory: Path, statement: str) -> Iterator[tuple[BlocksChanges, subprocess.Popen[bytes]]]:
     """Yield a process that handles SIGUSR1 and waits for a mount."""
     mounts.need_fuse()
-    top = Hanging("hanging", [Memory("brick")])
+    top = BlocksChanges("hanging", [Memory("brick")])
     program = f"import os, signal; signal.signal(signal.SIGUSR1, lambda *_: None); {statement}"
     with volgraph.open_sync(top) as vol, vol.mounted(directory, cache=600):
         process = subprocess.Popen([mounts.VOLGRAPH[0], "-I", "-c", program], cwd=directory)
@@ -246,7 +246,7 @@ def hanging_in(directory: Path, statement: str) -> Iterator[tuple[Hanging, subpr
 
 
 @pytest.mark.parametrize("signals", [[signal.SIGKILL], [signal.SIGTERM], [signal.SIGUSR1, signal.SIGKILL]], ids=str)
-def test_a_fatal_signal_ends_the_wait_and_the_change_completes(tmp_path: Path, signals: list[int]) -> None:
+def test_fatal_signal_ends_wait_and_write_still_completes(tmp_path: Path, signals: list[int]) -> None:
     with hanging_in(tmp_path, "os.write(os.open('f', os.O_WRONLY | os.O_CREAT), b'text')") as (top, process):
         for number in signals:
             process.send_signal(number)
@@ -258,7 +258,9 @@ def test_a_fatal_signal_ends_the_wait_and_the_change_completes(tmp_path: Path, s
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGSTOP])
-def test_another_signal_does_not_end_the_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
+def test_nonfatal_signal_does_not_interrupt_waiting_call(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
     checks, check = [], interrupts.has_fatal_signal
     monkeypatch.setattr(interrupts, "has_fatal_signal", lambda pid: checks.append(check(pid)) or checks[-1])
     with hanging_in(tmp_path, "os.mkdir('d')") as (top, process):

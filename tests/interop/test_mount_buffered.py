@@ -13,7 +13,7 @@ def buffered(spec, top):
     return spec + ahead + volume("behind", "performance/write-behind", {"active": "on"}, "ahead")
 
 
-def test_a_large_file_is_read_back_as_written(tmp_path):
+def test_large_file_round_trips_through_buffered_mount(tmp_path):
     data = random.Random(0).randbytes(5_000_000)
     with mounted(tmp_path, spec=buffered(MIRROR, "mirror")) as mount:
         with open(mount.path / "f", "wb", buffering=0) as file:

@@ -91,14 +91,14 @@ def direct_read(path: Path, outside: Path) -> bytes:
 
 
 @pytest.mark.parametrize("copy", [cp, mv, tar, copy_file_range, direct_read])
-def test_a_copy_includes_dirty_pages(mount: Mounted, tmp_path: Path, copy: Callable[[Path, Path], bytes]) -> None:
+def test_copy_includes_dirty_mapped_pages(mount: Mounted, tmp_path: Path, copy: Callable[[Path, Path], bytes]) -> None:
     path = mount.path / copy.__name__
     with dirty(path):
         copied = copy(path, tmp_path / "copy")
     assert (copied.find(b"piece"), len(copied)) == (MIB, len(SPARSE))
 
 
-def test_a_mapped_file_has_no_holes(mount: Mounted) -> None:
+def test_seek_reports_no_holes_in_mapped_file(mount: Mounted) -> None:
     path = mount.path / "sought"
     with dirty(path), path.open("rb") as file:
         assert [os.lseek(file.fileno(), 7, whence) for whence in (os.SEEK_DATA, os.SEEK_HOLE)] == [7, len(SPARSE)]
@@ -124,7 +124,7 @@ CHANGES: dict[str, tuple[Callable[[int], object], bytes]] = {
 
 
 @pytest.mark.parametrize("name", CHANGES)
-def test_a_change_inside_a_dirty_page_keeps_the_rest_of_it(mount: Mounted, name: str) -> None:
+def test_change_inside_dirty_page_keeps_rest_of_page(mount: Mounted, name: str) -> None:
     path, (change, expected) = mount.path / name, CHANGES[name]
     with dirty(path), path.open("r+b") as file:
         change(file.fileno())

@@ -9,7 +9,7 @@ from tests.support.gluster.mounts import MIRROR, mounted
 from tests.support.gluster.volfiles import volume
 
 
-def test_programs_work_on_an_encrypted_mirror(tmp_path):
+def test_files_and_sqlite_work_on_encrypted_mount(tmp_path):
     (tmp_path / "key").write_text("11" * 32)
     spec = MIRROR + volume("cipher", "features/cipher", {"key-file": str(tmp_path / "key")}, "mirror")
     data = random.Random(0).randbytes(3_000_000)

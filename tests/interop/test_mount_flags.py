@@ -13,13 +13,13 @@ from tests.support.gluster.mounts import MIRROR, UNIFY, Mounted, failed, mounted
 from tests.support.gluster.volfiles import volume
 
 
-def test_repeated_options_accumulate(tmp_path: Path) -> None:
+def test_repeated_mount_options_accumulate(tmp_path: Path) -> None:
     with mounted(open_to_all(tmp_path), "-o", "ro", "-o", "allow_other") as mount:
         assert failed(os.mkdir, mount.path / "d") == errno.EROFS
         assert shell("ls $1", mount.path, user=65534).returncode == 0
 
 
-def test_noexec_and_nosymfollow(tmp_path: Path) -> None:
+def test_noexec_and_nosymfollow_are_enforced(tmp_path: Path) -> None:
     with mounted(tmp_path, "-o", "noexec,nosymfollow") as mount:
         shutil.copy("/bin/true", mount.path / "program")
         (mount.path / "link").symlink_to("program")
@@ -45,7 +45,7 @@ FILE_CHANGES = ("echo x >> f", "truncate -s 9 f", "chmod 600 f", "cp f copy")
 
 @pytest.mark.parametrize("spec", [traced(MIRROR, "mirror"), traced(UNIFY, "all")], ids=["mirror", "unify"])
 @pytest.mark.parametrize("option", ["async", "dirsync", "sync"])
-def test_changes_are_synced_before_they_return(tmp_path: Path, spec: str, option: str) -> None:
+def test_sync_and_dirsync_options_sync_changes_before_returning(tmp_path: Path, spec: str, option: str) -> None:
     with mounted(open_to_all(tmp_path), "-o", f"allow_other,{option}", spec=spec) as mount:
         mount.path.chmod(0o777)
         for script in (*ENTRY_CHANGES, "rmdir d"):

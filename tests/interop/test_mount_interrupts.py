@@ -44,7 +44,7 @@ def copied():
 
 
 @pytest.mark.parametrize("line", ["heal v.vol", "scrub v.vol", "balance v.vol", "drain v.vol a"])
-def test_sigint_stops_a_job_in_the_process_of_a_mount(line, tmp_path, monkeypatch):
+def test_sigint_stops_job_running_in_mount_process(line, tmp_path, monkeypatch):
     need_fuse()
     monkeypatch.chdir(tmp_path)
     top = MIRROR if line.startswith(("heal", "scrub")) else POOL

@@ -190,7 +190,7 @@ def test_mount_killed_during_invalidation_exits_and_frees_locks(scene):
 
 
 @pytest.mark.parametrize("is_writing", [True, False])
-def test_process_killed_while_using_its_own_mount_exits_and_frees_locks(scene, is_writing):
+def test_killed_process_using_its_own_mount_exits_and_frees_locks(scene, is_writing):
     vol, link, start = scene
     mount = start(sys.executable, "-c", MOUNT_AND_APPEND)
     if is_writing:

@@ -1,5 +1,4 @@
-"""Whole programs in a mounted mirror, while one copy goes away and comes back: what they leave is what they leave in a
-plain directory, and both copies have it in the end."""
+"""Real applications run correctly on a mounted mirror while one replica flaps, and the replicas converge."""
 
 import filecmp
 import importlib.util
@@ -83,7 +82,7 @@ def databases(where: Path) -> None:
 
 
 def editor(where: Path) -> None:
-    """Saves as editors do: beside the old file, then in its place."""
+    """Save like an editor: write a temporary file, then rename it."""
     for number in range(100):
         with open(where / "text~", "w") as file:
             file.write(f"version {number}\n" * 100)
@@ -139,7 +138,7 @@ PROGRAMS = soak_except(
 
 
 @pytest.mark.parametrize(("stack", "program"), PROGRAMS)
-def test_a_program_does_not_notice_that_a_copy_comes_and_goes(mount: Mounted, program: Callable[[Path], None]) -> None:
+def test_application_works_while_replica_flaps(mount: Mounted, program: Callable[[Path], None]) -> None:
     where = mount.path / program.__name__
     where.mkdir()
     with coming_and_going(mount):
@@ -157,19 +156,19 @@ PYTHON_TESTS = soak_except(
 
 
 @pytest.mark.parametrize(("stack", "module"), PYTHON_TESTS)
-def test_pythons_own_tests_pass_in_it(mount: Mounted, module: str) -> None:
+def test_cpython_test_modules_pass_on_mount(mount: Mounted, module: str) -> None:
     if importlib.util.find_spec("test.test_shutil") is None:
         pytest.skip(f"NOT RUN: the tests of Python (apt install libpython3.{sys.version_info.minor}-testsuite)")
     where = mount.path / module
     where.mkdir()
     command = [sys.executable, "-u", "-m", "test", "-v", module]
     environment = {**os.environ, "TMPDIR": str(where)}
-    output, said = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "errors": "replace"}, ""
+    output, log = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "errors": "replace"}, ""
     with coming_and_going(mount), subprocess.Popen(command, cwd=where, env=environment, **output) as tests:
         for line in tests.stdout:  # one for each of hundreds of tests
             mount.steps += 1
-            said += line
-    assert (tests.returncode, mount.aborted_in) == (0, ""), said[-6000:]
+            log += line
+    assert (tests.returncode, mount.aborted_in) == (0, ""), log[-6000:]
 
 
 def differences(compared: filecmp.dircmp[str]) -> list[str]:

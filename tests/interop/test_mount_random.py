@@ -1,4 +1,4 @@
-"""Random steps in a mounted mirror and in a plain directory: each gives the same, and so does what is left."""
+"""Random steps give the same results and the same final tree on a mount as in a plain directory."""
 
 import mmap
 import os
@@ -39,10 +39,8 @@ class Player:
     files: list[int] = attrs.field(factory=list)
 
     def step(self) -> object:
-        """What a random call answers, or its errno."""
-        call: Callable[[], object] = self.random.choice(
-            STEPS_OF_NAMES if self.random.random() < 0.5 else STEPS_OF_FILES
-        )(self)
+        """Make a random call, and return its result or errno."""
+        call: Callable[[], object] = self.random.choice(PATH_STEPS if self.random.random() < 0.5 else FD_STEPS)(self)
         try:
             return call()
         except OSError as error:
@@ -110,9 +108,9 @@ class Player:
 
         return call
 
-    def look(self) -> Callable[[], object]:
+    def lstat(self) -> Callable[[], object]:
         path = self.name()
-        return lambda: shown(os.lstat(path))
+        return lambda: comparable(os.lstat(path))
 
     def xattr(self) -> Callable[[], object]:
         path, value = self.name(), self.random.randbytes(self.random.choice((0, 5, 500)))
@@ -153,7 +151,7 @@ class Player:
 
     def fstat(self) -> Callable[[], object]:
         file = self.file()
-        return lambda: shown(os.fstat(file))
+        return lambda: comparable(os.fstat(file))
 
     def close(self) -> Callable[[], object]:
         file = self.file()
@@ -165,7 +163,7 @@ class Player:
         return call
 
 
-STEPS_OF_NAMES = (
+PATH_STEPS = (
     Player.open,
     Player.open,
     Player.rename,
@@ -177,24 +175,24 @@ STEPS_OF_NAMES = (
     Player.listdir,
     Player.chmod,
     Player.utime,
-    Player.look,
+    Player.lstat,
     Player.xattr,
 )
-STEPS_OF_FILES = (Player.write, Player.read, Player.truncate, Player.map, Player.fstat, Player.close)
+FD_STEPS = (Player.write, Player.read, Player.truncate, Player.map, Player.fstat, Player.close)
 
 
-def shown(st: os.stat_result) -> object:
-    """What does not depend on the file system."""
+def comparable(st: os.stat_result) -> object:
+    """Return the attributes that do not depend on the file system."""
     return st.st_mode, None if stat.S_ISDIR(st.st_mode) else (st.st_nlink, st.st_size)
 
 
 @each_length
-def test_random_steps_give_the_same(mount: Mounted, steps: int) -> None:
+def test_random_steps_on_mount_match_plain_directory(mount: Mounted, steps: int) -> None:
     compare(mount, 1, steps, {})
 
 
 @each_length
-def test_the_same_while_a_copy_is_lost_and_healed(mount: Mounted, steps: int) -> None:
+def test_mount_matches_directory_through_outages_and_heals(mount: Mounted, steps: int) -> None:
     """Files stay open meanwhile."""
 
     def heal() -> None:
@@ -210,8 +208,8 @@ def test_the_same_while_a_copy_is_lost_and_healed(mount: Mounted, steps: int) ->
 def compare(mount: Mounted, seed: int, steps: int, events: Mapping[int, Callable[[], None]]) -> None:
     """`events`: what happens before the step of each number."""
     players = []
-    for above in (mount.plain, mount.path):
-        root = above / f"{seed}-{steps}"
+    for parent in (mount.plain, mount.path):
+        root = parent / f"{seed}-{steps}"
         root.mkdir()
         players.append(Player(root, random.Random(seed)))
     try:
@@ -225,6 +223,7 @@ def compare(mount: Mounted, seed: int, steps: int, events: Mapping[int, Callable
             for file in player.files:
                 os.close(file)
     left = [
-        {path.relative_to(player.root): shown(path.lstat()) for path in player.root.rglob("*")} for player in players
+        {path.relative_to(player.root): comparable(path.lstat()) for path in player.root.rglob("*")}
+        for player in players
     ]
     assert left[1] == left[0]

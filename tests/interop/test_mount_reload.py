@@ -31,7 +31,7 @@ def spec(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("title", RECIPES)
-def test_recipe_by_the_mount_point(title, spec, tmp_path, capfd):
+def test_reload_recipes_keep_open_file_and_lock_on_mount(title, spec, tmp_path, capfd):
     with service("mount", "photos.vol", "mount", cwd=tmp_path):
         with open("mount/log", "ab", buffering=0) as log, Writer(partial(os.write, log.fileno())) as writer:
             fcntl.flock(log, fcntl.LOCK_EX)
@@ -43,7 +43,7 @@ def test_recipe_by_the_mount_point(title, spec, tmp_path, capfd):
         assert (tmp_path / disk / "photos/log").read_bytes() == writer.data
 
 
-def test_a_mount_that_is_attached_to_a_keeper_reloads_it(spec, tmp_path, capfd):
+def test_reloading_attached_mount_reloads_its_keeper(spec, tmp_path, capfd):
     with service("keep", "photos.vol", cwd=tmp_path), service("mount", "photos.vol", "mount", cwd=tmp_path):
         with open("mount/log", "ab", buffering=0) as log, Writer(partial(os.write, log.fileno())) as writer:
             follow_recipe("Add a replica", tmp_path, writer, capfd, "mount")
@@ -51,7 +51,7 @@ def test_a_mount_that_is_attached_to_a_keeper_reloads_it(spec, tmp_path, capfd):
     assert (tmp_path / "c/photos/log").read_bytes() == writer.data
 
 
-def test_heal_and_eject_take_the_mount_point_although_the_spec_is_broken(spec, tmp_path):
+def test_heal_and_eject_accept_mount_point_despite_broken_spec(spec, tmp_path):
     with service("mount", "photos.vol", "mount", cwd=tmp_path):
         spec.write_text("volume")
         assert main(["eject", "mount", "b"]) == 0
@@ -61,7 +61,7 @@ def test_heal_and_eject_take_the_mount_point_although_the_spec_is_broken(spec, t
     assert (tmp_path / "b/photos/file").read_bytes() == b"new"
 
 
-def test_listing_survives_and_an_unlinked_file_is_reported(spec, tmp_path, capfd):
+def test_reload_preserves_listing_and_reports_unlinked_open_file(spec, tmp_path, capfd):
     names = [f"{number:0200}" for number in range(300)]
     reload = partial(exec_reload, "mount/volgraph-mount@.service", {"/srv/%i": "mount"})
     with service("mount", "photos.vol", "mount", cwd=tmp_path):
@@ -102,7 +102,7 @@ def test_off_site_key_inside_the_mount_does_not_deadlock(spec, tmp_path):
         assert main(["heal", "mount"]) == 0
 
 
-def test_a_brick_inside_the_mount_is_refused(spec, tmp_path):
+def test_reload_refuses_brick_inside_its_own_mount(spec, tmp_path):
     with service("mount", "photos.vol", "mount", cwd=tmp_path):
         (tmp_path / "mount/brick").mkdir()
         edit(spec, "b/photos", "mount/brick")

@@ -1,4 +1,4 @@
-"""Several users, several programs and several machines on one mounted mirror."""
+"""Several users, processes and machines on one mounted mirror."""
 
 import errno
 import fcntl
@@ -57,7 +57,7 @@ def mount(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
 # --- users -----------------------------------------------------------------------------------------------------------
 
 
-def test_each_user_has_their_own_rights(mount: Mounted) -> None:
+def test_mount_enforces_permissions_per_user(mount: Mounted) -> None:
     secret, theirs = mount.path / "secret", mount.path / "theirs"
     secret.write_text("x")
     secret.chmod(0o600)
@@ -74,10 +74,10 @@ MAY_SEND_RAW_PACKETS = bytes.fromhex("0100000200200000000000000000000000000000")
 
 
 @pytest.mark.parametrize("spec", [MIRROR, UNIFY], ids=["mirror", "unify"])
-def test_a_write_takes_set_id_bits_and_capabilities_away(spec: str, tmp_path: Path) -> None:
+def test_write_clears_set_id_bits_and_capabilities(spec: str, tmp_path: Path) -> None:
     with mounted(open_to_all(tmp_path), "--allow-other", "--cache", "0", spec=spec) as mount:
-        for above in (mount.plain, mount.path):
-            program = above / "program"
+        for root in (mount.plain, mount.path):
+            program = root / "program"
             program.write_text("x")
             program.chmod(0o6777)
             os.setxattr(program, CAPABILITY, MAY_SEND_RAW_PACKETS)
@@ -88,7 +88,7 @@ def test_a_write_takes_set_id_bits_and_capabilities_away(spec: str, tmp_path: Pa
 
 
 @pytest.mark.parametrize("seconds", ["inf", "1e30"])
-def test_a_cache_may_last_for_ever(seconds: str, tmp_path: Path) -> None:
+def test_mount_accepts_infinite_cache_timeout(seconds: str, tmp_path: Path) -> None:
     with mounted(tmp_path, "--cache", seconds) as mount:
         (mount.path / "f").write_text("x")
         assert os.listdir(mount.path) == ["f"]
@@ -111,7 +111,7 @@ def locking(path: Path, kind: str) -> Iterator[subprocess.Popen[str]]:
 
 
 @pytest.mark.parametrize("kind", ["lockf", "flock"])
-def test_a_lock_holds_until_its_program_ends(mount: Mounted, kind: str) -> None:
+def test_lock_is_held_until_its_process_exits(mount: Mounted, kind: str) -> None:
     path = mount.path / kind
     path.touch()
     lock = getattr(fcntl, kind)
@@ -124,7 +124,7 @@ def test_a_lock_holds_until_its_program_ends(mount: Mounted, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["lockf", "flock"])
-def test_a_program_that_waits_for_a_lock_can_be_killed(mount: Mounted, kind: str) -> None:
+def test_process_waiting_for_lock_can_be_killed(mount: Mounted, kind: str) -> None:
     path = mount.path / f"{kind}-waiting"
     path.touch()
     with path.open("r+") as file:
@@ -166,19 +166,19 @@ def test_commands_and_a_second_mount_use_the_same_mirror(tmp_path: Path) -> None
 def two_machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Path]]:
     """The mounts of two machines that share two served directories."""
     need_fuse()
-    folder = tmp_path_factory.mktemp("machines")
-    with served(folder, "ab") as clients:
+    directory = tmp_path_factory.mktemp("machines")
+    with served(directory, "ab") as clients:
         spec = clients + afr_volume("mirror", "ab")
-        (folder / "one").mkdir()
-        (folder / "two").mkdir()
+        (directory / "one").mkdir()
+        (directory / "two").mkdir()
         with (
-            mounted(folder / "one", "--cache", "600", spec=spec) as one,
-            mounted(folder / "two", "--cache", "0", spec=spec) as two,
+            mounted(directory / "one", "--cache", "600", spec=spec) as one,
+            mounted(directory / "two", "--cache", "0", spec=spec) as two,
         ):
             yield one.path, two.path
 
 
-def test_the_other_machine_sees_changes_at_once_without_cache(two_machines: tuple[Path, Path]) -> None:
+def test_uncached_mount_sees_remote_changes_immediately(two_machines: tuple[Path, Path]) -> None:
     one, two = two_machines
     for text in ("first", "other"):
         (one / "f").write_text(text)
@@ -187,7 +187,7 @@ def test_the_other_machine_sees_changes_at_once_without_cache(two_machines: tupl
     assert os.listdir(two) == ["g"]
 
 
-def test_a_machine_that_caches_for_long_is_told_of_changes(two_machines: tuple[Path, Path]) -> None:
+def test_remote_changes_invalidate_long_lived_cache(two_machines: tuple[Path, Path]) -> None:
     one, two = two_machines
     (two / "d").mkdir()
     (two / "d/f").write_text("first")
@@ -204,7 +204,7 @@ def test_a_machine_that_caches_for_long_is_told_of_changes(two_machines: tuple[P
     wait_until(lambda: not (one / "e/f").exists(), "the file is gone")
 
 
-def test_a_directory_that_the_other_machine_has_moved_can_be_moved_on(two_machines: tuple[Path, Path]) -> None:
+def test_remotely_moved_directory_can_be_moved_again(two_machines: tuple[Path, Path]) -> None:
     one, two = two_machines
     for name in ("inbox/job", "work", "done"):
         (two / name).mkdir(parents=True)
@@ -215,18 +215,18 @@ def test_a_directory_that_the_other_machine_has_moved_can_be_moved_on(two_machin
     assert (two / "done/job/f").read_text() == "text"
 
 
-def test_a_program_that_gets_a_lock_reads_what_the_last_holder_wrote(two_machines: tuple[Path, Path]) -> None:
+def test_taking_lock_reveals_remote_writes(two_machines: tuple[Path, Path]) -> None:
     one, two = two_machines
     (two / "ledger").write_bytes(b"---")
-    with (one / "ledger").open("r+b", buffering=0) as here, (two / "ledger").open("r+b", buffering=0) as there:
+    with (one / "ledger").open("r+b", buffering=0) as local, (two / "ledger").open("r+b", buffering=0) as remote:
         for number in range(100):
-            os.pwrite(there.fileno(), b"%03d" % number, 0)
-            fcntl.lockf(here, fcntl.LOCK_EX)
-            assert os.pread(here.fileno(), 9, 0) == b"%03d" % number
-            fcntl.lockf(here, fcntl.LOCK_UN)
+            os.pwrite(remote.fileno(), b"%03d" % number, 0)
+            fcntl.lockf(local, fcntl.LOCK_EX)
+            assert os.pread(local.fileno(), 9, 0) == b"%03d" % number
+            fcntl.lockf(local, fcntl.LOCK_UN)
 
 
-def test_bricks_of_glusterfs_tell_of_changes(tmp_path: Path) -> None:
+def test_glusterfs_bricks_invalidate_mount_cache(tmp_path: Path) -> None:
     need_fuse()
     with Gluster(tmp_path) as gluster:
         bricks = [gluster.brick(name, tells_changes=True) for name in ("b0", "b1")]
@@ -244,8 +244,8 @@ def _text(path: Path) -> str:
     return path.read_text() if path.exists() else ""
 
 
-def test_a_mount_heals_what_a_program_with_an_old_spec_has_changed(tmp_path: Path) -> None:
-    """That program does not know the third copy, and has ended."""
+def test_mount_heals_change_made_with_outdated_spec(tmp_path: Path) -> None:
+    """The writer's spec lacks the third replica, and the writer has exited."""
     need_fuse()
     with served(tmp_path, "abc") as clients, mounted(tmp_path, spec=clients + afr_volume("mirror", "abc")) as mount:
         (mount.path / "f").write_text("text")
@@ -259,15 +259,15 @@ def test_a_mount_heals_what_a_program_with_an_old_spec_has_changed(tmp_path: Pat
 def test_locks_hold_between_machines(two_machines: tuple[Path, Path]) -> None:
     one, two = two_machines
     (one / "lock").touch()
-    with (one / "lock").open("r+") as here, (two / "lock").open("r+") as there:
-        fcntl.lockf(here, fcntl.LOCK_EX)
-        assert failed(fcntl.lockf, there, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
-        fcntl.lockf(here, fcntl.LOCK_UN)
-        fcntl.lockf(there, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    with (one / "lock").open("r+") as local, (two / "lock").open("r+") as remote:
+        fcntl.lockf(local, fcntl.LOCK_EX)
+        assert failed(fcntl.lockf, remote, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
+        fcntl.lockf(local, fcntl.LOCK_UN)
+        fcntl.lockf(remote, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def test_programs_share_memory_on_one_machine_at_a_time(two_machines: tuple[Path, Path]) -> None:
-    """SQLite in WAL mode would lose rows. Beside a program on another machine it fails, and goes on afterwards."""
+def test_sqlite_wal_works_on_one_machine_at_a_time(two_machines: tuple[Path, Path]) -> None:
+    """Concurrent use would lose rows, so the second machine gets an error until the first has closed the database."""
     one, two = (sqlite3.connect(where / "q.db", timeout=1, isolation_level=None) for where in two_machines)
     with closing(one), closing(two):
         one.execute("pragma journal_mode=wal")
@@ -280,7 +280,7 @@ def test_programs_share_memory_on_one_machine_at_a_time(two_machines: tuple[Path
         assert two.execute("select n from t").fetchall() == [(1,), (2,)]
 
 
-def test_two_machines_append_to_one_file(two_machines: tuple[Path, Path]) -> None:
+def test_concurrent_appends_from_two_machines_lose_nothing(two_machines: tuple[Path, Path]) -> None:
     (two_machines[0] / "log").touch()
     program = "import os, sys\nfile = os.open(sys.argv[1], os.O_WRONLY | os.O_APPEND)\n"
     program += "for n in range(100): os.write(file, b'%s %02d\\n' % (sys.argv[2].encode(), n))"

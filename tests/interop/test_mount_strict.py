@@ -47,7 +47,7 @@ def clients(request, cluster):
     return [Client(cluster, name, options) for name in ("one", "two")]
 
 
-def test_sqlite_loses_no_transaction(clients):
+def test_sqlite_loses_no_transaction_during_rolling_outages(clients):
     with ExitStack() as stack:
         clients[0].lose("c")
         databases = [stack.enter_context(closing(sqlite3.connect(each.path / "db", timeout=60))) for each in clients]

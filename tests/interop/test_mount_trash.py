@@ -16,7 +16,7 @@ from tests.support.gluster.volfiles import volume
 from tests.support.trash import ACCESS, DEFAULT, acl
 
 
-def test_what_a_shell_destroys_is_restored_while_the_volume_is_mounted(tmp_path):
+def test_files_destroyed_by_shell_are_restored_while_mounted(tmp_path):
     names = ("removed", "replaced", "rewritten", "truncated", "patched", "tree/file")
     script = f"""
         mkdir -p d/tree && cd d
@@ -125,7 +125,7 @@ def test_root_restores_a_project_that_a_user_removed(public_path, stack):
             assert db.execute("select count(*) from t").fetchone() == (10,)
 
 
-def test_pool_of_real_disks_that_holds_only_trash_accepts_new_files(tmp_path):
+def test_pool_filled_with_trash_accepts_new_files(tmp_path):
     need_fuse()
     with ExitStack() as stack:
         for disk in tmp_path / "a", tmp_path / "b":

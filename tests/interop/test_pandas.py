@@ -1,4 +1,4 @@
-"""pandas on a volume of a real GlusterFS, by its URL, while a brick goes away and comes back."""
+"""pandas on a real GlusterFS volume, while a brick is killed and restarted."""
 
 import subprocess
 import sys
@@ -11,30 +11,30 @@ from tests.support.paths import ROOT
 EXAMPLE = ROOT / "examples/pandas_glusterfs.py"
 
 
-def test_a_table_goes_on_while_a_brick_is_down(gluster: Gluster, tmp_path: Path) -> None:
+def test_pandas_example_survives_brick_outage(gluster: Gluster, tmp_path: Path) -> None:
     one, two = gluster.brick("one"), gluster.brick("two")
     spec = tmp_path / "client.vol"
     spec.write_text(replicate_volfile([one.remote, two.remote]))
     with subprocess.Popen(
         [sys.executable, EXAMPLE, spec], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    ) as program:
-        assert program.stdin is not None
-        assert program.stdout is not None
+    ) as process:
+        assert process.stdin is not None
+        assert process.stdout is not None
 
-        def turn(number: int) -> None:
-            """Read what it prints of one turn."""
+        def check_iteration(number: int) -> None:
+            """Check the output of one iteration."""
             for _ in range(3):
-                line = program.stdout.readline()  # type: ignore[union-attr]
+                line = process.stdout.readline()  # type: ignore[union-attr]
             assert line.split()[-4:] == ["1", "Rome", "14", str(number)]
 
-        turn(0)
+        check_iteration(0)
         two.kill()
-        print(file=program.stdin, flush=True)
-        turn(1)
+        print(file=process.stdin, flush=True)
+        check_iteration(1)
         two.start()
-        print(file=program.stdin, flush=True)
-        turn(2)
-        program.communicate("\n")
+        print(file=process.stdin, flush=True)
+        check_iteration(2)
+        process.communicate("\n")
 
-    assert program.returncode == 0
+    assert process.returncode == 0
     assert (one.directory / "weather/monday.parquet").is_file()

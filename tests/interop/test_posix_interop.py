@@ -14,8 +14,8 @@ from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, NewAttributes
 pytestmark = pytest.mark.anyio
 
 
-async def handles_are_whole(hand: Hand, gfid: Gfid = ROOT_GFID, path: Path | None = None) -> int:
-    """Every object below has its handle, and there are no other handles. Returns how many there are."""
+async def check_handles(hand: Hand, gfid: Gfid = ROOT_GFID, path: Path | None = None) -> int:
+    """Assert that every object below has its handle, and return the number of entries."""
     path = path or hand.directory
     count = 0
     for entry in await hand.entries(gfid):
@@ -24,7 +24,7 @@ async def handles_are_whole(hand: Hand, gfid: Gfid = ROOT_GFID, path: Path | Non
         assert hand.handle(entry.gfid).stat(follow_symlinks=entry.kind == 4).st_ino == inside.lstat().st_ino
         count += 1
         if entry.kind == 4:
-            count += await handles_are_whole(hand, entry.gfid, inside)
+            count += await check_handles(hand, entry.gfid, inside)
     return count
 
 
@@ -32,19 +32,19 @@ def handle_count(directory: Path) -> int:
     return len(list((directory / ".glusterfs").glob("[0-9a-f][0-9a-f]/[0-9a-f][0-9a-f]/*"))) - 1  # the root's
 
 
-async def test_glusterfs_serves_a_brick_that_was_filled_here(tmp_path: Path) -> None:
+async def test_glusterfs_serves_and_modifies_posix_brick(tmp_path: Path) -> None:
     directory = tmp_path / "b0"
     directory.mkdir()
     async with running(directory, "xattr") as hand:
-        folder = await hand.dir(b"d")
-        await hand.dir(b"inner", parent=folder)
-        file = await hand.file(b"f", b"filled here", parent=folder, mode=0o640)
+        dir_gfid = await hand.dir(b"d")
+        await hand.dir(b"inner", parent=dir_gfid)
+        file = await hand.file(b"f", b"filled here", parent=dir_gfid, mode=0o640)
         await hand.brick.link(Call(), Loc(file), Loc(parent=ROOT_GFID, name=b"hard"))
         await hand.symlink(b"l", b"d/f")
         await hand.brick.mknod(hand.call(), Loc(parent=ROOT_GFID, name=b"p"), stat.S_IFIFO | 0o600, 0, 0)
         await hand.brick.setattr(Call(), Loc(file), NewAttributes(uid=12, gid=34, mtime_ns=10**18))
         await hand.brick.setxattr(Call(), Loc(file), {"user.mine": b"value"})
-        await hand.brick.rename(Call(), Loc(parent=folder, name=b"inner"), Loc(parent=ROOT_GFID, name=b"moved"))
+        await hand.brick.rename(Call(), Loc(parent=dir_gfid, name=b"inner"), Loc(parent=ROOT_GFID, name=b"moved"))
 
     with Gluster(tmp_path) as gluster:
         brick = gluster.brick("b0", directory)
@@ -61,11 +61,11 @@ async def test_glusterfs_serves_a_brick_that_was_filled_here(tmp_path: Path) -> 
     async with running(directory) as hand:
         assert await hand.names() == [b"d", b"hard"]
         assert await hand.read(file) == b"filled heremore\n"
-        assert await handles_are_whole(hand) == 7
+        assert await check_handles(hand) == 7
         assert handle_count(directory) == 6, "two names share one"
 
 
-async def test_a_brick_that_glusterfs_filled_is_served_here(tmp_path: Path) -> None:
+async def test_posix_serves_and_modifies_glusterfs_brick(tmp_path: Path) -> None:
     with Gluster(tmp_path) as gluster:
         brick = gluster.brick("b0")
         mount = gluster.mount("mnt", client_volume("client", *brick.remote)).path
@@ -75,14 +75,14 @@ async def test_a_brick_that_glusterfs_filled_is_served_here(tmp_path: Path) -> N
 
     async with running(directory) as hand:
         assert await hand.names() == [b"d", b"hard", b"l"]
-        folder, file = await hand.find(b"d"), await hand.find(b"hard")
+        dir_gfid, file = await hand.find(b"d"), await hand.find(b"hard")
         assert await hand.read(file) == b"filled\n"
-        assert await hand.find(b"f", folder) == file
+        assert await hand.find(b"f", dir_gfid) == file
         assert (await hand.brick.stat(Call(), Loc(file))).iatt.nlink == 2
         assert (await hand.brick.getxattr(Call(), Loc(file), None)).values == {"user.mine": b"value"}
-        assert await handles_are_whole(hand) == 6
-        await hand.brick.rename(Call(), Loc(parent=folder, name=b"e"), Loc(parent=ROOT_GFID, name=b"e"))
-        await hand.brick.rename(Call(), Loc(parent=folder, name=b"f"), Loc(parent=ROOT_GFID, name=b"g"))
+        assert await check_handles(hand) == 6
+        await hand.brick.rename(Call(), Loc(parent=dir_gfid, name=b"e"), Loc(parent=ROOT_GFID, name=b"e"))
+        await hand.brick.rename(Call(), Loc(parent=dir_gfid, name=b"f"), Loc(parent=ROOT_GFID, name=b"g"))
         await hand.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"l"))
         paths = {key: os.getxattr(directory / "g", key) for key in os.listxattr(directory / "g") if "gfid2path" in key}
         root = ROOT_GFID.text.encode()

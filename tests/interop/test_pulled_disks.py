@@ -1,4 +1,4 @@
-"""A real ext4 is shut down below a mirror, so that it forgets what it has not written, and is mounted again."""
+"""A real ext4 below a mirror is shut down, which drops its unwritten data, and is mounted again."""
 
 import fcntl
 import os
@@ -33,7 +33,7 @@ def pull(disk: Path) -> None:
 
 
 @pytest.mark.parametrize("is_pulled", [True, False])
-def test_the_next_program_knows_that_the_disk_may_have_lost_writes(tmp_path: Path, is_pulled: bool) -> None:
+def test_pulled_disk_is_suspect_at_next_start(tmp_path: Path, is_pulled: bool) -> None:
     image, disk, other = tmp_path / "image", tmp_path / "disk", tmp_path / "b"
     disk.mkdir()
     other.mkdir()
@@ -47,7 +47,7 @@ def test_the_next_program_knows_that_the_disk_may_have_lost_writes(tmp_path: Pat
         (disk / "a").mkdir()
         with volgraph.open_sync(new_graph()) as vol:
             vol.write_bytes("/x", b"old")
-        with suppress(OSError), volgraph.open_sync(new_graph()) as vol:  # the end cannot be put on record
+        with suppress(OSError), volgraph.open_sync(new_graph()) as vol:  # the shutdown cannot be recorded
             subprocess.run(["sync", "-f", disk], check=True)  # in tests a brick syncs nothing itself
             vol.write_bytes("/new", b"a photo")
             if is_pulled:

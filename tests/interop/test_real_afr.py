@@ -1,8 +1,7 @@
-"""Our replication and the real one work on the same copies, and either heals what the other left behind.
+"""volgraph's afr and GlusterFS's share the same replicas, and each heals what the other left pending.
 
-Bricks are real (`glusterfsd`) or ours (`volgraph serve`). Who writes is a volume of ours, or a FUSE mount of the real
-replicate; who heals is ours, or the real self-heal daemon. A tree of files goes through a day of changes while one
-brick is away. Then the brick directories must be equal, with no mark left on either.
+The bricks, the client and the healer can each come from either implementation. A tree goes through many changes while
+one brick is offline. After the heal the bricks must be equal, with no pending counters.
 """
 
 import subprocess
@@ -49,35 +48,40 @@ class Pair:
 
     bricks: Sequence[Brick | Served]
     remotes: list[tuple[int, str]]
-    folder: Path
+    directory: Path
     tree: Path
     plan: Plan
 
-    def wrong(self, *, links: bool = True) -> list[str]:
-        """The real healer moves what it replaces into a hidden directory, which its next round, minutes later, empties:
-        until then some files have a link more there."""
+    def problems(self, *, links: bool = True) -> list[str]:
+        """Return the differences and the pending counters.
+
+        glustershd moves replaced files into a hidden directory, which it empties minutes later. Until then they have an
+        extra link, which `links=False` ignores.
+        """
         return [*self.differing(links=links), *self.marks()]
 
     def differing(self, *, links: bool = True) -> list[str]:
-        left, right = (contents(self.folder / name) for name in ("b0", "b1"))
+        left, right = (contents(self.directory / name) for name in ("b0", "b1"))
         expected = contents(self.tree.parent, is_brick=False)
         if not links:
             left, right, expected = (without_links(each) for each in (left, right, expected))
         return [*differences(left, right), *differences(without_gfids(left), expected)]
 
     def marks(self) -> list[str]:
-        return [mark for name in ("b0", "b1") for mark in marks(self.folder / name)]
+        return [mark for name in ("b0", "b1") for mark in marks(self.directory / name)]
 
     def counters_of_glusterfs(self) -> list[str]:
-        """What its healer takes back. What we say of moves, on the objects that moved, it does not know."""
+        """Return the counters that glustershd clears. It does not know volgraph's counters on moved objects."""
         return [mark for mark in self.marks() if Field.MOVED.value not in mark and " xattrop " not in mark]
 
-    def listed_names(self) -> list[Path]:
-        """The names that a brick has on record, as another copy missed them. What GlusterFS is about to delete lies
-        beside them, in folders that are called like no object."""
+    def indexed_entries(self) -> list[Path]:
+        """Return the entry-changes index, without the directories that GlusterFS is about to delete.
+
+        Those are not named after an existing object.
+        """
         return [
             path
-            for brick in (self.folder / name / ".glusterfs" for name in ("b0", "b1"))
+            for brick in (self.directory / name / ".glusterfs" for name in ("b0", "b1"))
             for path in (brick / "indices/entry-changes").glob("*/*")
             if (brick / path.parent.name[:2] / path.parent.name[2:4] / path.parent.name).is_symlink()
         ]
@@ -86,7 +90,7 @@ class Pair:
         await volume.copy_in(self.tree, "/tree")
         await self.plan.prepare(volume, TREE)
         await self.plan.prepare(LocalFiles(self.tree), b"")
-        await volume.graph.top.rest()  # directories stay marked for a moment
+        await volume.graph.top.rest()  # directories stay dirty briefly
 
     async def change(self, volume: volgraph.Volume) -> None:
         await self.plan.carry_out(volume, TREE)
@@ -95,14 +99,14 @@ class Pair:
     async def fill_through(self, mount: Mount) -> None:
         self._through(mount, "fill")
         await self.plan.prepare(LocalFiles(self.tree), b"")
-        wait_until(lambda: not self.marks(), "the client has taken its marks back")
+        wait_until(lambda: not self.marks(), "the client has cleared its counters")
 
     async def change_through(self, mount: Mount) -> None:
         self._through(mount, "change")
         await self.plan.carry_out(LocalFiles(self.tree), b"")
 
     def _through(self, mount: Mount, step: str) -> None:
-        """By a process that can be killed, as a mount may hang."""
+        """Run the step in a process that can be killed, because a mount may hang."""
         command = [
             sys.executable,
             "-m",
@@ -116,29 +120,29 @@ class Pair:
 
 @pytest.fixture(params=[REAL, OURS])
 def pair(request: pytest.FixtureRequest, gluster: Gluster, tmp_path: Path) -> Iterator[Pair]:
-    folder = tmp_path / "expected"
-    folder.mkdir()
-    make_tree(folder / "tree", FILES)
+    directory = tmp_path / "expected"
+    directory.mkdir()
+    make_tree(directory / "tree", FILES)
     with _bricks(request.param, gluster, tmp_path) as (bricks, remotes):
-        yield Pair(bricks, remotes, tmp_path, folder / "tree", plan(folder / "tree"))
+        yield Pair(bricks, remotes, tmp_path, directory / "tree", plan(directory / "tree"))
 
 
 @contextmanager
 def _bricks(
-    kind: str, gluster: Gluster, folder: Path
+    kind: str, gluster: Gluster, directory: Path
 ) -> Iterator[tuple[Sequence[Brick | Served], list[tuple[int, str]]]]:
     if kind == REAL:
         real = [gluster.brick(name) for name in ("b0", "b1")]
         yield real, [brick.remote for brick in real]
         return
     for name in ("b0", "b1"):
-        (folder / name).mkdir()
-    with Served.brick(folder / "b0") as first, Served.brick(folder / "b1") as second:
+        (directory / name).mkdir()
+    with Served.brick(directory / "b0") as first, Served.brick(directory / "b1") as second:
         yield (first, second), [(server.port, "brick") for server in (first, second)]
 
 
 def our_afr(remotes: Sequence[tuple[int, str]], heals: bool = True) -> Afr:
-    """Children under the names that the real one uses: so both understand each other's marks."""
+    """Name the children as GlusterFS does, so that both use the same changelog keys."""
     return Afr("mirror", [_client(number, *remote) for number, remote in enumerate(remotes)], self_heal_daemon=heals)
 
 
@@ -152,9 +156,8 @@ def _client(number: int, port: int, subvolume: str) -> Client:
     )
 
 
-async def told(volume: volgraph.Volume, number: int, state: State) -> None:
-    """Return once the afr counts on this child, or no more. That the client is connected is not enough: the afr asks
-    the child who it is before it takes part."""
+async def wait_for_child(volume: volgraph.Volume, number: int, state: State) -> None:
+    """Wait until the mirror has admitted or dropped a child. A connected child must be identified first."""
     mirror = volume.graph.node("mirror")
     assert isinstance(mirror, Afr)
     with anyio.fail_after(HANG_SECONDS):
@@ -185,26 +188,26 @@ def each_loss(*, ci: list[tuple[str, int]]) -> pytest.MarkDecorator:
 
 
 @each_loss(ci=[(REAL, 0), (OURS, 1)])
-async def test_we_write_and_we_heal(pair: Pair, lost: int) -> None:
+async def test_volgraph_heals_writes_of_volgraph_client(pair: Pair, lost: int) -> None:
     async with volgraph.open(our_afr(pair.remotes)) as volume:
         await pair.fill(volume)
-        assert pair.wrong() == []
+        assert pair.problems() == []
         pair.bricks[lost].kill()
-        await told(volume, lost, State.DOWN)
+        await wait_for_child(volume, lost, State.DOWN)
         await pair.change(volume)
         pair.bricks[lost].start()
-        await told(volume, lost, State.UP)
+        await wait_for_child(volume, lost, State.UP)
         await heal(volume)
-    assert pair.wrong() == []
-    assert pair.listed_names() == []
+    assert pair.problems() == []
+    assert pair.indexed_entries() == []
 
 
 @each_loss(ci=[(REAL, 1), (OURS, 0)])
-async def test_we_write_and_the_real_daemon_heals(gluster: Gluster, pair: Pair, lost: int) -> None:
+async def test_glustershd_heals_writes_of_volgraph_client(gluster: Gluster, pair: Pair, lost: int) -> None:
     async with volgraph.open(our_afr(pair.remotes)) as volume:
         await pair.fill(volume)
         pair.bricks[lost].kill()
-        await told(volume, lost, State.DOWN)
+        await wait_for_child(volume, lost, State.DOWN)
         await pair.change(volume)
     assert pair.marks()
     pair.bricks[lost].start()
@@ -212,14 +215,14 @@ async def test_we_write_and_the_real_daemon_heals(gluster: Gluster, pair: Pair, 
     assert pair.differing(links=False) == []
     async with volgraph.open(our_afr(pair.remotes)) as volume:
         assert (await volume.heal(full=True)).clean
-    assert pair.wrong(links=False) == []
+    assert pair.problems(links=False) == []
 
 
 @each_loss(ci=[(REAL, 0), (OURS, 1)])
-async def test_the_real_client_writes_and_we_heal(gluster: Gluster, pair: Pair, lost: int) -> None:
+async def test_volgraph_heals_writes_of_glusterfs_client(gluster: Gluster, pair: Pair, lost: int) -> None:
     mount = mount_of(gluster, pair)
     await pair.fill_through(mount)
-    assert pair.wrong() == []
+    assert pair.problems() == []
     pair.bricks[lost].kill()
     await pair.change_through(mount)
     mount.stop()
@@ -227,11 +230,11 @@ async def test_the_real_client_writes_and_we_heal(gluster: Gluster, pair: Pair, 
     pair.bricks[lost].start()
     async with volgraph.open(our_afr(pair.remotes)) as volume:
         await heal(volume)
-    assert pair.wrong() == []
+    assert pair.problems() == []
 
 
 @each_loss(ci=[(OURS, 0)])
-async def test_the_real_client_writes_and_the_real_daemon_heals(gluster: Gluster, pair: Pair, lost: int) -> None:
+async def test_glustershd_heals_writes_of_glusterfs_client(gluster: Gluster, pair: Pair, lost: int) -> None:
     mount = mount_of(gluster, pair)
     await pair.fill_through(mount)
     pair.bricks[lost].kill()
@@ -240,31 +243,34 @@ async def test_the_real_client_writes_and_the_real_daemon_heals(gluster: Gluster
     pair.bricks[lost].start()
     heal_with_the_daemon(gluster, pair)
     mount.stop()
-    assert pair.wrong(links=False) == []
+    assert pair.problems(links=False) == []
 
 
-@pytest.mark.parametrize("healer", ["ours", "the real one"])
-async def test_each_was_away_once(gluster: Gluster, pair: Pair, healer: str) -> None:
-    """Both have what either has. Where a copy has missed that a name was removed, and itself has what the other lacks,
-    the real one keeps that name; ours knows which it was from our bricks. The list of a real brick proves no removal
-    here, so the file is kept beside: the brick may be new, and never have had it (test_replaced_bricks.py)."""
+@pytest.mark.parametrize("healer", ["ours", "glustershd"])
+async def test_heal_merges_entries_after_alternating_outages(gluster: Gluster, pair: Pair, healer: str) -> None:
+    """The healers differ on a removal that one replica missed while it also has entries of its own.
+
+    glustershd restores the entry. volgraph removes it, given the journal of its own bricks. The index of a GlusterFS
+    brick proves no removal, because the brick may be new (test_replaced_bricks.py), so the file becomes a conflict
+    copy.
+    """
     async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
         for name in ("removed", "kept"):
             await volume.write_bytes(name, b"old")
         for lost in (0, 1):
-            await volume.graph.top.rest()  # the real one leaves our mark of a directory that is still locked
+            await volume.graph.top.rest()  # glustershd would leave the flag of a locked directory
             pair.bricks[lost].kill()
-            await told(volume, lost, State.DOWN)
+            await wait_for_child(volume, lost, State.DOWN)
             await volume.write_bytes(f"made without {lost}", b"new")
             if not lost:
                 await volume.unlink("removed")
             pair.bricks[lost].start()
-            await told(volume, lost, State.UP)
+            await wait_for_child(volume, lost, State.UP)
         if healer == "ours":
             await heal(volume)
     if healer != "ours":
         heal_with_the_daemon(gluster, pair)
-    left, right = (contents(pair.folder / name) for name in ("b0", "b1"))
+    left, right = (contents(pair.directory / name) for name in ("b0", "b1"))
     assert differences(left, right) == []
     names = {"kept", "made without 0", "made without 1"} | (set() if healer == "ours" else {"removed"})
     if healer == "ours" and isinstance(pair.bricks[0], Brick):
@@ -272,43 +278,43 @@ async def test_each_was_away_once(gluster: Gluster, pair: Pair, healer: str) -> 
     assert {path.decode().partition("-")[0] for path in left} == names
 
 
-async def test_the_real_healer_leaves_alone_what_tells_of_kept_versions(gluster: Gluster, pair: Pair) -> None:
+async def test_glustershd_preserves_record_of_conflict_copies(gluster: Gluster, pair: Pair) -> None:
     async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
         await volume.write_bytes("/x", b"old")
         for lost in (0, 1):
             await volume.graph.top.rest()
             pair.bricks[lost].kill()
-            await told(volume, lost, State.DOWN)
+            await wait_for_child(volume, lost, State.DOWN)
             await volume.write_bytes("/x", b"without %d" % lost)
             pair.bricks[lost].start()
-            await told(volume, lost, State.UP)
+            await wait_for_child(volume, lost, State.UP)
         await volume.heal(resolve="source=mirror-client-0")
         pair.bricks[1].kill()
-        await told(volume, 1, State.DOWN)
+        await wait_for_child(volume, 1, State.DOWN)
         await volume.chmod("/", 0o700)
     assert pair.marks()
     pair.bricks[1].start()
     heal_with_the_daemon(gluster, pair)
     pair.bricks[0].kill()
     async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
-        await told(volume, 1, State.UP)
+        await wait_for_child(volume, 1, State.UP)
 
         assert (await volume.health()).tree.versions == 1
 
 
-async def test_two_files_of_one_name_stay_a_conflict_however_often_we_heal(pair: Pair) -> None:
-    """A brick of GlusterFS can list a name only as one that was changed. Then the file of the other copy seemed old."""
+async def test_gfid_conflict_persists_across_repeated_heals(pair: Pair) -> None:
+    """A GlusterFS brick can index a name only as changed, which must not make the other replica's file look stale."""
     for number, text in enumerate((b"first", b"other")):
         async with volgraph.open(_client(number, *pair.remotes[number])) as alone:
             await alone.write_bytes("/both", text)
     async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
         for _ in range(3):
             assert (await volume.heal(verify=True)).split_brain
-            assert [(pair.folder / name / "both").read_bytes() for name in ("b0", "b1")] == [b"first", b"other"]
+            assert [(pair.directory / name / "both").read_bytes() for name in ("b0", "b1")] == [b"first", b"other"]
 
 
-async def test_no_file_is_removed_from_a_name_that_every_brick_lists_as_changed(pair: Pair) -> None:
-    """Such a list does not tell what stood there. Each file may be the old one, but not both are."""
+async def test_name_journaled_on_both_bricks_loses_neither_file(pair: Pair) -> None:
+    """The records do not identify the previous object. Either file may be the old one, but not both."""
     for number, text in enumerate((b"first", b"other")):
         async with volgraph.open(_client(number, *pair.remotes[number])) as alone:
             await alone.write_bytes("/both", text)
@@ -317,4 +323,4 @@ async def test_no_file_is_removed_from_a_name_that_every_brick_lists_as_changed(
             await alone.graph.top.xattrop(listing, ROOT_LOC, XattropKind.ADD_ARRAY, {key: packed(Kind.ENTRY, 1)})
     async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
         assert (await volume.heal()).split_brain
-    assert [(pair.folder / name / "both").read_bytes() for name in ("b0", "b1")] == [b"first", b"other"]
+    assert [(pair.directory / name / "both").read_bytes() for name in ("b0", "b1")] == [b"first", b"other"]

@@ -93,13 +93,13 @@ def incompatibilities(old, new):
         (lambda a, b=1, *, c=1, d: 0, False),
     ],
 )
-def test_the_signature_check_detects_breaking_changes(new, compatible):
+def test_signature_check_detects_breaking_changes(new, compatible):
     old = surface.parameters(lambda a, b=1, *, c=1: 0)
     assert (not list(incompatibilities(old, surface.parameters(new)))) == compatible
 
 
 @each_release
-def test_every_public_name_exists_and_accepts_its_arguments(release):
+def test_released_public_names_still_accept_their_arguments(release):
     names, broken = surface_of(release)["names"], []
     roots = {name: import_module(name) for name in surface.MODULES + surface.TRANSLATOR_PACKAGES}
     roots["file"] = SimpleNamespace(**surface.file_classes())
@@ -118,7 +118,7 @@ def test_every_public_name_exists_and_accepts_its_arguments(release):
 
 
 @each_release
-def test_every_translator_accepts_its_options(release):
+def test_translators_still_accept_released_options(release):
     types = surface_of(release)["options"]
     for name, keys in types.items():
         cls = Types()[name]
@@ -135,7 +135,7 @@ def test_every_translator_accepts_its_options(release):
 
 
 @each_release
-def test_every_command_has_its_flags(release):
+def test_commands_still_have_released_flags(release):
     commands = surface_of(release)["flags"]
     lost = {name: set(flags) - set(surface.flags(*name.split())) for name, flags in commands.items()}
 
@@ -144,14 +144,14 @@ def test_every_command_has_its_flags(release):
 
 
 @each_release
-def test_every_entry_point_is_installed(release):
+def test_released_entry_points_are_still_installed(release):
     installed = {(each.group, each.name): each for each in metadata.distribution("volgraph").entry_points}
     for group, entries in release.entry_points.items():
         for name in entries:
             assert installed[group, name].load()
 
 
-def test_the_version_is_newer_than_every_release(run):
+def test_version_is_newer_than_every_release(run):
     assert run("--version")[1].split() > ["volgraph", max(COMMITS)]
 
 
@@ -356,7 +356,7 @@ def succeed(run, *arguments):
 
 
 @each_layout(MIRRORED, both_formats=["afr", "unify-over-afr"])
-def test_pending_heals_are_completed(release, layout, metadata, tmp_path, run):
+def test_heals_left_pending_by_release_are_completed(release, layout, metadata, tmp_path, run):
     spec, (online, offline) = layout.create(tmp_path, metadata), history(release.version != FIRST)
     release.play(session(spec, online), session(spec, offline, layout.offline))
     stale = next(bricks for bricks in layout.replicas if bricks[0] in layout.offline)
@@ -420,7 +420,7 @@ def test_unjournaled_removals_are_undone_and_reported(unjournaled_removals, run)
 
 
 @each_layout({name: layout for name, layout in MIRRORED.items() if layout.rivals}, both_formats=["afr"])
-def test_a_split_brain_stays_until_it_is_resolved(release, layout, metadata, tmp_path, run):
+def test_released_split_brain_persists_until_resolved(release, layout, metadata, tmp_path, run):
     spec = layout.create(tmp_path, metadata)
     release.play(
         session(spec, writes({"both": b"old", "one": b"old", "other": b"old"})),
@@ -448,7 +448,7 @@ def test_a_split_brain_stays_until_it_is_resolved(release, layout, metadata, tmp
 
 
 @each_layout(POOLS, both_formats=["unify"])
-def test_a_unify_child_catches_up(release, layout, metadata, tmp_path, run):
+def test_stale_unify_child_from_release_catches_up(release, layout, metadata, tmp_path, run):
     """0.2.0 keeps a backlog for an offline child. 0.1.0 has none, and can only create files then."""
     spec, online, offline = layout.create(tmp_path, metadata), writes(OLD_FILES) + UPDATES, CREATIONS + REMOVALS
     if release.version == FIRST:
@@ -466,7 +466,7 @@ def test_a_unify_child_catches_up(release, layout, metadata, tmp_path, run):
 
 @pytest.mark.parametrize("kind", ["directory", soak("file")])
 @each_layout({"afr": MIRROR, "unify": POOL}, both_formats=[])
-def test_a_rename_that_a_crash_interrupted_is_settled(release, layout, metadata, kind, tmp_path, run):
+def test_rename_interrupted_under_release_is_settled(release, layout, metadata, kind, tmp_path, run):
     """The client exits when the rename reaches the brick b, which leaves dirty flags or a journal entry."""
     spec, crashing = layout.create(tmp_path, metadata), tmp_path / "crashing.vol"
     files = {"d/f1": b"one", "d/f2": b"two"}
@@ -556,7 +556,7 @@ def above_mirror(directory, type_name, options, others=""):
 
 @since_third
 @pytest.mark.parametrize(("place", "option"), [("above", "key-file"), ("replica", "passphrase-file")])
-def test_an_encrypted_volume_is_read_healed_and_written(release, place, option, tmp_path, run):
+def test_released_encrypted_volume_is_read_healed_and_written(release, place, option, tmp_path, run):
     key = secret(release, tmp_path, option)
     if place == "above":
         spec = above_mirror(tmp_path, "features/cipher", key)
@@ -577,7 +577,7 @@ def test_an_encrypted_volume_is_read_healed_and_written(release, place, option, 
 
 
 @since_third
-def test_items_in_the_trash_are_listed_and_restored(release, tmp_path):
+def test_released_trash_items_are_listed_and_restored(release, tmp_path):
     spec = above_mirror(tmp_path, "features/trash", {})
     release.play(session(spec, BEFORE), session(spec, AFTER))
     expected = expanded({name: OLD_FILES[name] for name in (*REMOVED, *REPLACED, *OVERWRITTEN)})
@@ -607,7 +607,7 @@ def test_release_restores_from_a_trash_with_newer_records(release, tmp_path):
 
 
 @since_third
-def test_a_path_store_opens_with_the_released_plugin_and_heals_its_peer(release, tmp_path):
+def test_released_path_store_opens_and_heals_its_peer(release, tmp_path):
     store = volume("store", "storage/fsspec", {"url": f"file://{tmp_path}/store"})
     spec = Layout(store + afr("mirror", "store", "b"), ("b",), "b").create(tmp_path, "sidecar")
     release.play(session(spec, BEFORE), session(spec, AFTER, "b"))
@@ -621,7 +621,7 @@ def test_a_path_store_opens_with_the_released_plugin_and_heals_its_peer(release,
 
 @since_third
 @pytest.mark.parametrize("option", [None, "key-file", "passphrase-file"])
-def test_an_offsite_copy_is_continued_and_restored(release, option, tmp_path, run):
+def test_released_offsite_copy_is_continued_and_restored(release, option, tmp_path, run):
     (tmp_path / "far").mkdir()
     far = volume("far", "storage/posix", {"directory": tmp_path / "far"})
     key = secret(release, tmp_path, option) if option else {}
@@ -646,7 +646,7 @@ def test_an_offsite_copy_is_continued_and_restored(release, option, tmp_path, ru
 
 @since_third
 @pytest.mark.parametrize("option", [None, "key-file"])
-def test_offsite_copy_is_restored_as_it_is_and_starts_the_history(release, option, tmp_path, run):
+def test_released_offsite_copy_restores_and_starts_history(release, option, tmp_path, run):
     (tmp_path / "far").mkdir()
     far = volume("far", "storage/posix", {"directory": tmp_path / "far"})
     key = secret(release, tmp_path, option) if option else {}
@@ -703,7 +703,7 @@ def owner_and_client(request, releases):
     return (releases(version), CURRENT)[:: 1 if role == "old owner" else -1]
 
 
-def test_a_mirror_is_managed_through_an_owner_of_another_version(owner_and_client, tmp_path):
+def test_mirror_is_managed_through_owner_of_another_version(owner_and_client, tmp_path):
     (owner, client), spec = owner_and_client, MIRROR.create(tmp_path, "sidecar")
     owner.play(session(spec, writes({"f": b"old"})), session(spec, writes({"f": b"new"}), "b"))
     with owned_by(owner, spec):
@@ -715,7 +715,7 @@ def test_a_mirror_is_managed_through_an_owner_of_another_version(owner_and_clien
         assert "b is forgotten" in client.command("heal", "--forget", "b", spec)
 
 
-def test_a_pool_is_drained_through_an_owner_of_another_version(owner_and_client, tmp_path):
+def test_pool_is_drained_through_owner_of_another_version(owner_and_client, tmp_path):
     (owner, client), spec = owner_and_client, POOL.create(tmp_path, "sidecar")
     owner.play(session(spec, writes(dict.fromkeys("1234", b"data"))))
     with owned_by(owner, spec):
@@ -742,7 +742,7 @@ def served_mirror(directory, *servers):
         ci=[(FIRST, "a"), (FIRST, "b"), (FIRST, "client"), *product([SECOND, THIRD], ["a b", "client"])],
     ),
 )
-def test_a_server_that_was_offline_is_healed_in_a_mixed_mirror(release, old, tmp_path, run):
+def test_stale_server_is_healed_in_mixed_version_mirror(release, old, tmp_path, run):
     """`old` lists the processes that run the release. The server b misses the changes."""
     a, b, client = (release if name in old.split() else CURRENT for name in ("a", "b", "client"))
     online, offline = history(FIRST not in (a.version, client.version))
@@ -766,7 +766,7 @@ def test_a_server_that_was_offline_is_healed_in_a_mixed_mirror(release, old, tmp
 
 
 @pytest.mark.parametrize(("version", "old"), [(THIRD, "leaves"), (THIRD, "inner"), (THIRD, "client")])
-def test_files_are_created_through_a_mixed_tree(release, old, tmp_path):
+def test_files_are_created_through_mixed_version_tree(release, old, tmp_path):
     leaves, inner, client = (release if name == old else CURRENT for name in ("leaves", "inner", "client"))
     files = {f"f{number}": f"contents {number}" for number in range(40)}
     (tmp_path / "tree").mkdir()
@@ -789,7 +789,7 @@ def test_files_are_created_through_a_mixed_tree(release, old, tmp_path):
 
 
 @pytest.mark.parametrize(("version", "old"), [(SECOND, "server"), (THIRD, "server"), (THIRD, "client")])
-def test_heal_through_a_client_covers_a_served_pool_or_reports_the_omission(release, old, tmp_path):
+def test_mixed_version_heal_covers_served_pool_or_reports_omission(release, old, tmp_path):
     server, client = (release, CURRENT) if old == "server" else (CURRENT, release)
     text = ""
     for name in ["a", "names"] + ["copy"] * (release.version == THIRD):
@@ -811,7 +811,7 @@ def test_heal_through_a_client_covers_a_served_pool_or_reports_the_omission(rele
 
 
 @pytest.mark.parametrize("name", ["b", "c"], ids=["replaced", "added"])
-def test_accepting_a_server_warns_about_servers_of_the_first_release(releases, name, tmp_path, run, caplog):
+def test_accept_warns_about_first_release_servers(releases, name, tmp_path, run, caplog):
     with our_server(tmp_path, "a", checkout=releases(FIRST).directory) as a, our_server(tmp_path, "b") as b:
         CURRENT.play(session(served_mirror(tmp_path, a, b), writes(OLD_FILES)))
         with our_server(tmp_path, "new") as new:
@@ -853,7 +853,7 @@ def test_init_rewrites_the_spec_of_released_bricks(release, cluster, tmp_path):
     assert run_command("cat", "new.vol:/file", cwd=tmp_path).stdout == lost.read_text()
 
 
-def test_init_guesses_no_names_for_an_unhealed_mirror_of_the_first_release(releases, tmp_path):
+def test_init_refuses_unhealed_mirror_of_first_release(releases, tmp_path):
     lost = released_volume(releases(FIRST), OLD_MIRROR, tmp_path)
     (tmp_path / "b").rename(tmp_path / "stale")
     releases(FIRST).command("cp", __file__, f"{lost}:/file")
@@ -862,7 +862,7 @@ def test_init_guesses_no_names_for_an_unhealed_mirror_of_the_first_release(relea
     assert (done.returncode, "/a blames B" in done.stderr) == (1, True), done.stderr
 
 
-def test_init_prints_a_spec_for_a_pool_of_the_first_release(releases, tmp_path):
+def test_init_prints_spec_for_pool_of_first_release(releases, tmp_path):
     lost = released_volume(releases(FIRST), OLD_POOL, tmp_path)
     done = run_command("init", "--pool", "new.vol", "a", "c", cwd=tmp_path)
 

@@ -1,4 +1,4 @@
-"""A brick of a cluster is lost, and more goes wrong before its successor is filled."""
+"""A cluster brick is replaced, and another failure occurs before its resync completes."""
 
 import errno
 import os
@@ -26,10 +26,10 @@ def replace(volume, number):
 
 def wait_for_all(vol):
     (afr,) = vol.graph.find(Afr)
-    wait_until(lambda: len(afr.replicas.up) == len(afr.children), "all bricks take part")
+    wait_until(lambda: len(afr.replicas.up) == len(afr.children), "all bricks are active")
 
 
-def test_names_that_are_used_on_the_new_brick_alone_take_nothing_from_the_old_one(cluster):
+def test_changes_on_empty_replacement_brick_destroy_no_old_data(cluster):
     volume = without_healer(cluster, "pair", "replica", "2", bricks=2)
     old = {path: path.encode() for path in ("log", "photos/same", "photos/2025/a", "tried/b")}
     with volgraph.open_sync(volume.url) as vol:
@@ -54,7 +54,7 @@ def test_names_that_are_used_on_the_new_brick_alone_take_nothing_from_the_old_on
     assert found["photos/2025/a"] == b"photos/2025/a"
 
 
-def test_a_copy_that_the_arbiter_blames_becomes_good_only_by_a_decision(cluster):
+def test_replica_blamed_by_arbiter_needs_explicit_resolution(cluster):
     volume = without_healer(cluster, "judged", "replica", "3", "arbiter", "1", bricks=3)
     with volgraph.open_sync(volume.url) as vol:
         wait_for_all(vol)
@@ -73,15 +73,15 @@ def test_a_copy_that_the_arbiter_blames_becomes_good_only_by_a_decision(cluster)
         assert vol.read_bytes("/f") == b"old"
 
 
-def test_the_advice_for_a_hanging_or_lost_brick_is_a_command_of_the_cluster(cluster, capsys):
+def test_hung_or_lost_brick_gets_gluster_command_hint(cluster, capsys):
     volume = without_healer(cluster, "advised", "replica", "3", bricks=3)
     pid = volume.pids()[volume.bricks[0]]
     os.kill(pid, signal.SIGSTOP)
     try:
         main(["status", volume.url])
-        said = capsys.readouterr().out
-        assert "volgraph serve" not in said
-        assert ": gluster volume status advised detail\n" in said
+        output = capsys.readouterr().out
+        assert "volgraph serve" not in output
+        assert ": gluster volume status advised detail\n" in output
         assert str(pid) in cluster.gluster("volume", "status", "advised", "detail")
     finally:
         os.kill(pid, signal.SIGCONT)

@@ -1,4 +1,4 @@
-"""A real GlusterFS client on a mirror in which one copy of each file is to hold no bytes."""
+"""A real GlusterFS client on a mirror in which one replica of each file is an arbiter."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def servers(tmp_path: Path) -> Iterator[list[OurServer]]:
         yield [running.enter_context(our_server(tmp_path, f"b{number}")) for number in range(3)]
 
 
-def ours(servers: list[OurServer]) -> Afr:
+def our_mirror(servers: list[OurServer]) -> Afr:
     clients = [
         Client(f"mirror-client-{number}", remote_host="127.0.0.1", remote_port=server.port, remote_subvolume="brick")
         for number, server in enumerate(servers)
@@ -36,9 +36,11 @@ def ours(servers: list[OurServer]) -> Afr:
     return Afr("mirror", clients, replicate="*:2", self_heal_daemon=False)
 
 
-async def test_it_reads_and_writes_the_copies_that_hold_the_bytes(servers: list[OurServer], gluster: Gluster) -> None:
+async def test_glusterfs_client_uses_data_replicas_instead_of_arbiter(
+    servers: list[OurServer], gluster: Gluster
+) -> None:
     files = {f"{number}": f"text {number}" * 100 for number in range(20)}
-    async with volgraph.open(ours(servers)) as vol:
+    async with volgraph.open(our_mirror(servers)) as vol:
         for name, text in files.items():
             await vol.write_bytes(f"/{name}", text.encode())
     assert not any((servers[2].directory / name).stat().st_size for name in files)
@@ -50,7 +52,7 @@ async def test_it_reads_and_writes_the_copies_that_hold_the_bytes(servers: list[
     files["3"] = "TEXT" + files["3"][4:]
     mount.stop()
 
-    async with volgraph.open(ours(servers)) as vol:
+    async with volgraph.open(our_mirror(servers)) as vol:
         assert {name: (await vol.read_bytes(f"/{name}")).decode() for name in files} == files
         assert (await vol.heal(verify=True)).clean
         assert {name: (await vol.read_bytes(f"/{name}")).decode() for name in files} == files

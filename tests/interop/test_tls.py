@@ -32,7 +32,7 @@ def authority(tmp_path: Path) -> Authority:
     return authority
 
 
-def test_a_real_brick_and_a_real_mount(authority: Authority, tmp_path: Path) -> None:
+def test_client_shares_files_with_glusterfs_brick_over_tls(authority: Authority, tmp_path: Path) -> None:
     with Gluster(tmp_path) as gluster:
         port, remote = gluster.brick("brick", transport=tls(authority, "server")).remote
         spec = client(port, remote, tls(authority, "client"))
@@ -48,7 +48,9 @@ def test_a_real_brick_and_a_real_mount(authority: Authority, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-async def test_a_real_mount_of_our_server(authority: Authority, tmp_path: Path, anyio_backend: str) -> None:
+async def test_glusterfs_mounts_volgraph_server_over_tls(
+    authority: Authority, tmp_path: Path, anyio_backend: str
+) -> None:
     own = {f"ssl_{key.replace('-', '_')}": value for key, value in authority.options("server").items()}
     server = Server("server", [Memory("brick")], listen_port=0, auth={"brick": "*"}, **{**own, "ssl_enabled": True})
     async with Graph(server):

@@ -21,7 +21,7 @@ Do = Callable[..., Awaitable[Any]]
 """Calls a method of a volume or a file: `await do(vol.stat, path)`."""
 
 INNER = {"close", "aclose", "graph", "drop", "pread_buffer", "set_attributes", "set_xattrs", "xattrs", "closed", "name"}
-INNER |= {"mounted"}  # it needs /dev/fuse: tests/interop/test_mount_life.py
+INNER |= {"mounted"}  # it needs /dev/fuse: tests/interop/test_mount_lifecycle.py
 INNER |= {"list_trash", "restore_trash", "empty_trash"}  # they need a trash: tests/integration/cli/test_trash.py
 INNER |= {"list_offsite", "restore_offsite", "check_offsite"}  # tests/integration/cli/test_restore.py
 INNER |= {"admin"}  # the commands are built on it: tests/integration/cli

@@ -80,7 +80,7 @@ def url(mirror_folder: Path) -> Iterator[str]:
 class TestAbstract(
     AbstractFixtures, AbstractCopyTests, AbstractGetTests, AbstractPutTests, AbstractPipeTests, AbstractOpenTests
 ):
-    """What fsspec asks of every filesystem."""
+    """fsspec's conformance suite."""
 
     @pytest.fixture
     def fs(self) -> Iterator[VolumeFileSystem]:
@@ -96,7 +96,7 @@ class TestAbstract(
 # --- URLs ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_url_names_the_spec_and_the_path(url: str) -> None:
+def test_url_selects_spec_and_path(url: str) -> None:
     with fsspec.open(f"{url}/new/folder/a.txt", "w") as file:
         file.write("text\n")
     fs, path = fsspec.url_to_fs(f"{url}/new/folder/a.txt")
@@ -124,12 +124,12 @@ def test_a_url_names_the_spec_and_the_path(url: str) -> None:
         ("/a:/b", None, "/a:/b"),
     ],
 )
-def test_the_first_colon_before_a_slash_divides(url: str, spec: str | None, path: str) -> None:
+def test_url_splits_into_spec_and_path_at_colon_slash(url: str, spec: str | None, path: str) -> None:
     assert VolumeFileSystem._get_kwargs_from_urls(url).get("spec") == spec
     assert VolumeFileSystem._strip_protocol(url) == path
 
 
-def test_the_spec_may_be_an_option(url: str) -> None:
+def test_spec_can_be_passed_as_storage_option(url: str) -> None:
     options = {"spec": "${dir}", "params": {"dir": os.getcwd()}}
     with fsspec.open("volgraph:///f", "wb", **options | {"spec": "m.vol"}) as file:
         file.write(b"text")
@@ -143,15 +143,15 @@ def test_the_spec_may_be_an_option(url: str) -> None:
 
 
 @pytest.fixture
-def two_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Path]]:
-    """Each has a `mirror.vol` of its own, with relative directories. The program is in the first."""
-    folders = [tmp_path / "one", tmp_path / "two"]
-    for folder in folders:
-        (folder / "a").mkdir(parents=True)
-        (folder / "b").mkdir()
-        (folder / "mirror.vol").write_text(MIRROR.replace("${dir}/", ""))
-    monkeypatch.chdir(folders[0])
-    yield folders
+def two_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Path]]:
+    """Two directories, each with a `mirror.vol` that uses relative paths. The first is the working directory."""
+    directories = [tmp_path / "one", tmp_path / "two"]
+    for directory in directories:
+        (directory / "a").mkdir(parents=True)
+        (directory / "b").mkdir()
+        (directory / "mirror.vol").write_text(MIRROR.replace("${dir}/", ""))
+    monkeypatch.chdir(directories[0])
+    yield directories
     for volume in _volumes.values():
         volume.close()
 
@@ -167,18 +167,18 @@ def two_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[lis
         lambda: UPath("volgraph:///f", spec="mirror.vol").fs,
     ],
 )
-def test_a_relative_spec_means_the_file_in_the_folder_where_the_program_is(
-    two_folders: list[Path], filesystem: Callable[[], VolumeFileSystem]
+def test_relative_spec_resolves_against_working_directory(
+    two_directories: list[Path], filesystem: Callable[[], VolumeFileSystem]
 ) -> None:
-    for folder in two_folders:
-        os.chdir(folder)
-        filesystem().pipe("/f", folder.name.encode())
+    for directory in two_directories:
+        os.chdir(directory)
+        filesystem().pipe("/f", directory.name.encode())
 
-    assert [(folder / "a/f").read_bytes() for folder in two_folders] == [b"one", b"two"]
+    assert [(directory / "a/f").read_bytes() for directory in two_directories] == [b"one", b"two"]
 
 
-def test_a_spec_in_the_url_and_as_an_option_must_be_the_same(two_folders: list[Path]) -> None:
-    one, other = (str(folder / "m.vol") for folder in two_folders)
+def test_conflicting_spec_in_url_and_option_is_refused(two_directories: list[Path]) -> None:
+    one, other = (str(directory / "m.vol") for directory in two_directories)
 
     assert fsspec.url_to_fs(f"volgraph://{one}:/x", spec=one)[0].spec == one
     with pytest.raises(OSError, match="omit one of them") as caught:
@@ -186,25 +186,25 @@ def test_a_spec_in_the_url_and_as_an_option_must_be_the_same(two_folders: list[P
     assert caught.value.errno == errno.EINVAL
 
 
-def test_a_url_of_another_volume_is_refused(two_folders: list[Path]) -> None:
-    fs, other = (fsspec.filesystem("volgraph", spec=f"{folder}/mirror.vol") for folder in two_folders)
+def test_url_of_another_volume_raises_exdev(two_directories: list[Path]) -> None:
+    fs, other = (fsspec.filesystem("volgraph", spec=f"{directory}/mirror.vol") for directory in two_directories)
     fs.pipe("/f", b"here")
     other.pipe("/f", b"there")
-    url = f"volgraph://{two_folders[1]}/mirror.vol:/f"
+    url = f"volgraph://{two_directories[1]}/mirror.vol:/f"
     for use in (lambda: fs.rm(url), lambda: fs.cp("/f", url), lambda: fs.cat([url]), lambda: fs.open(url, "wb")):
         with pytest.raises(OSError, match="URL of another volume") as caught:
             use()
         assert (caught.value.errno, caught.value.filename) == (errno.EXDEV, url)
 
-    os.symlink(two_folders[0], "same")
+    os.symlink(two_directories[0], "same")
     assert (fs.cat("volgraph://same/mirror.vol:/f"), other.cat(url)) == (b"here", b"there")
 
 
 @pytest.mark.parametrize("chain", ["", "simplecache::", "dir::"])
 @pytest.mark.parametrize("kind", [list, tuple])
-def test_a_list_with_urls_of_two_volumes_is_refused(two_folders: list[Path], chain: str, kind: type) -> None:
+def test_url_list_spanning_two_volumes_is_refused(two_directories: list[Path], chain: str, kind: type) -> None:
     """fsspec opens all of them with the filesystem of the first."""
-    one, other = (f"{chain}volgraph://{folder}/mirror.vol:/f" for folder in two_folders)
+    one, other = (f"{chain}volgraph://{directory}/mirror.vol:/f" for directory in two_directories)
     attempts: list[Callable[[], object]] = [
         lambda: fsspec.open_files(kind([one, other]), "wb"),
         lambda: fsspec.core.get_fs_token_paths(kind([one, one, other])),
@@ -217,8 +217,8 @@ def test_a_list_with_urls_of_two_volumes_is_refused(two_folders: list[Path], cha
             attempt()
 
 
-def test_what_is_said_to_write_for_urls_of_two_volumes_works(two_folders: list[Path]) -> None:
-    urls = [f"volgraph://{folder}/mirror.vol:/f" for folder in two_folders]
+def test_hint_for_urls_of_two_volumes_works(two_directories: list[Path]) -> None:
+    urls = [f"volgraph://{directory}/mirror.vol:/f" for directory in two_directories]
     with pytest.raises(OSError, match="same volume") as caught:
         fsspec.open_files(urls, "wb")
     first, second = re.findall(r"use (\[.*\]), or (dask.*\))", caught.value.strerror)[0]
@@ -227,33 +227,37 @@ def test_what_is_said_to_write_for_urls_of_two_volumes_works(two_folders: list[P
             file.write(b"a\n%d\n" % number)
 
     assert list(eval(second)["a"].compute()) == [0, 1]
-    assert [(folder / "a/f").read_bytes() for folder in two_folders] == [b"a\n0\n", b"a\n1\n"]
+    assert [(directory / "a/f").read_bytes() for directory in two_directories] == [b"a\n0\n", b"a\n1\n"]
 
 
-def test_a_list_may_spell_its_volume_in_several_ways(two_folders: list[Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    os.symlink(two_folders[0], "same")
-    urls = [f"volgraph://{spec}:/f" for spec in ("mirror.vol", f"{two_folders[0]}/mirror.vol", "same/mirror.vol")]
+def test_url_list_accepts_different_spellings_of_one_spec(
+    two_directories: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    os.symlink(two_directories[0], "same")
+    urls = [f"volgraph://{spec}:/f" for spec in ("mirror.vol", f"{two_directories[0]}/mirror.vol", "same/mirror.vol")]
     fsspec.filesystem("volgraph", spec="mirror.vol").pipe("/f", b"text")
 
     assert [file.open().read() for file in fsspec.open_files([*urls, "volgraph:///f"])] == [b"text"] * 4
     assert [file.open().read() for file in fsspec.open_files(["volgraph:///f", *urls], spec="mirror.vol")] == [
         b"text"
     ] * 4
-    monkeypatch.setitem(fsspec.config.conf, "volgraph", {"spec": f"{two_folders[1]}/mirror.vol"})
+    monkeypatch.setitem(fsspec.config.conf, "volgraph", {"spec": f"{two_directories[1]}/mirror.vol"})
     with pytest.raises(OSError, match="same volume") as caught:
         fsspec.open_files(["volgraph:///f", *urls])
     assert (caught.value.errno, caught.value.filename) == (errno.EXDEV, urls[0])
 
 
-def test_a_configured_spec_is_relative_too(two_folders: list[Path], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_configured_spec_resolves_against_working_directory(
+    two_directories: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(fsspec.config.conf, "volgraph", {"spec": "mirror.vol"})
     first = fsspec.filesystem("volgraph")
-    os.chdir(two_folders[1])
+    os.chdir(two_directories[1])
 
-    assert (first.spec, fsspec.filesystem("volgraph").spec) == tuple(f"{each}/mirror.vol" for each in two_folders)
+    assert (first.spec, fsspec.filesystem("volgraph").spec) == tuple(f"{each}/mirror.vol" for each in two_directories)
 
 
-def test_what_is_pickled_leads_to_the_same_volume_from_another_folder(two_folders: list[Path]) -> None:
+def test_pickled_objects_keep_their_volume_in_another_directory(two_directories: list[Path]) -> None:
     fs = fsspec.filesystem("volgraph", spec="mirror.vol")
     fs.pipe("/f", b"one")
     sent = [fs, fsspec.open("volgraph:///f", spec="mirror.vol"), UPath("volgraph:///f", spec="mirror.vol")]
@@ -265,13 +269,13 @@ def test_what_is_pickled_leads_to_the_same_volume_from_another_folder(two_folder
             print(fs.cat("/f"), opened.read(), path.read_bytes())
         """
     done = subprocess.run(
-        [sys.executable, "-c", code], input=pickle.dumps(sent), capture_output=True, cwd=two_folders[1], timeout=60
+        [sys.executable, "-c", code], input=pickle.dumps(sent), capture_output=True, cwd=two_directories[1], timeout=60
     )
 
     assert (done.stdout, done.stderr) == (b"b'one' b'one' b'one'\n", b"")
 
 
-def test_two_colons_are_explained_and_the_advice_works(url: str) -> None:
+def test_double_colon_fails_in_url_but_works_in_path(url: str) -> None:
     with pytest.raises(TypeError, match="reads :: as a chain of URLs"):
         fsspec.open(f"{url}/std::vector.csv", "wb")
     fs = fsspec.filesystem("volgraph", spec="mirror.vol")
@@ -280,15 +284,15 @@ def test_two_colons_are_explained_and_the_advice_works(url: str) -> None:
     assert fs.ls("/", detail=False) == ["/std::vector.csv"]
 
 
-def test_an_option_that_does_not_exist_is_refused_by_its_name() -> None:
+def test_unknown_storage_option_is_refused_by_name() -> None:
     for wrong in ({"spec": MEMORY, "parms": {}}, {"parms": {}}):
         with pytest.raises(TypeError, match="unknown storage option 'parms': volgraph accepts spec, top, params"):
             fsspec.open("volgraph:///f", **wrong)
     assert fsspec.filesystem("volgraph", spec=MEMORY, use_listings_cache=False, skip_instance_cache=True).spec == MEMORY
 
 
-def test_no_folder_is_made_if_the_program_says_so(url: str) -> None:
-    """fsspec keeps `auto_mkdir` for itself."""
+def test_auto_mkdir_false_creates_no_parent_directory(url: str) -> None:
+    """fsspec consumes `auto_mkdir` itself instead of passing it on."""
     table, options = pandas.DataFrame({"a": [1]}), {"auto_mkdir": False}
     writes: list[Callable[[], object]] = [
         lambda: table.to_csv(f"{url}/none/f", storage_options=options),
@@ -311,7 +315,7 @@ def test_no_folder_is_made_if_the_program_says_so(url: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("option", "meant"),
+    ("option", "coerced"),
     [
         ({"spec": b"m.vol"}, {"spec": "m.vol"}),
         ({"wait": "30"}, {"wait": 30}),
@@ -320,15 +324,15 @@ def test_no_folder_is_made_if_the_program_says_so(url: str) -> None:
         ({"auto_mkdir": "off"}, {"auto_mkdir": False}),
     ],
 )
-def test_an_option_of_another_type_is_taken_for_what_it_means(option: Info, meant: Info) -> None:
-    """A configuration file of fsspec has only text."""
+def test_storage_options_are_coerced_to_their_types(option: Info, coerced: Info) -> None:
+    """fsspec's configuration files hold only strings."""
     assert fsspec.filesystem("volgraph", **{"spec": "m.vol"} | option) is fsspec.filesystem(
-        "volgraph", **{"spec": "m.vol"} | meant
+        "volgraph", **{"spec": "m.vol"} | coerced
     )
 
 
 @pytest.mark.parametrize(
-    ("option", "said"),
+    ("option", "message"),
     [
         ({"spec": 5}, "spec must be a path, .*, not 5"),
         ({"wait": "soon"}, "wait is a number of seconds: write 30, not 'soon'"),
@@ -339,19 +343,19 @@ def test_an_option_of_another_type_is_taken_for_what_it_means(option: Info, mean
         ({"asynchronous": "perhaps"}, "asynchronous must be True or False, not 'perhaps'"),
     ],
 )
-def test_an_option_that_means_nothing_is_named(option: Info, said: str) -> None:
+def test_invalid_option_value_error_names_the_option(option: Info, message: str) -> None:
     for use in (fsspec.filesystem, lambda _, **options: fsspec.open("volgraph:///f", **options)):
-        with pytest.raises(TypeError, match=said):
+        with pytest.raises(TypeError, match=message):
             use("volgraph", **{"spec": MEMORY} | option)
 
 
-def test_options_may_be_given_by_their_order() -> None:
+def test_options_can_be_passed_positionally() -> None:
     assert VolumeFileSystem(MEMORY, "mirror", {}, "30") is VolumeFileSystem(MEMORY, top="mirror", params={}, wait=30)
     with pytest.raises(TypeError, match="multiple values"):
         VolumeFileSystem(MEMORY, spec=MEMORY)
 
 
-def test_the_spec_may_come_from_a_server(tmp_path: Path) -> None:
+def test_gluster_url_fetches_spec_from_server(tmp_path: Path) -> None:
     (tmp_path / "brick").mkdir()
     server = Served.brick(tmp_path / "brick")
     server.spec = server.spec.replace("  subvolumes", f"  option volume-filename {tmp_path}/client.vol\n  subvolumes")
@@ -367,45 +371,49 @@ def test_the_spec_may_come_from_a_server(tmp_path: Path) -> None:
         assert fsspec.url_to_fs(url) == (fs, "/folder")
         fs.close()
 
-    folder = tmp_path / "brick/folder"
-    assert {file.name: file.read_text() for file in folder.iterdir()} == {"f": "text", "g": "text", "t.csv": "a\n1\n"}
+    directory = tmp_path / "brick/folder"
+    assert {file.name: file.read_text() for file in directory.iterdir()} == {
+        "f": "text",
+        "g": "text",
+        "t.csv": "a\n1\n",
+    }
 
 
-def test_paths_of_upath_keep_their_volume(url: str) -> None:
-    folder = UPath(f"{url}/") / "folder"
-    folder.mkdir()
-    (folder / "a.txt").write_text("text")
-    (folder / "a.txt").rename(folder / "b.txt")
+def test_derived_upaths_keep_their_volume(url: str) -> None:
+    directory = UPath(f"{url}/") / "folder"
+    directory.mkdir()
+    (directory / "a.txt").write_text("text")
+    (directory / "a.txt").rename(directory / "b.txt")
 
-    assert [each.name for each in folder.iterdir()] == ["b.txt"]
-    assert str(folder / "b.txt") == f"{url}/folder/b.txt"
-    assert UPath(str(folder / "b.txt")).read_bytes() == b"text"
-    assert pickle.loads(pickle.dumps(folder / "b.txt")).read_text() == "text"
-    assert list(folder.parent.rglob("*.txt")) == [folder / "b.txt"]
+    assert [each.name for each in directory.iterdir()] == ["b.txt"]
+    assert str(directory / "b.txt") == f"{url}/folder/b.txt"
+    assert UPath(str(directory / "b.txt")).read_bytes() == b"text"
+    assert pickle.loads(pickle.dumps(directory / "b.txt")).read_text() == "text"
+    assert list(directory.parent.rglob("*.txt")) == [directory / "b.txt"]
 
 
-def test_paths_of_upath_remove_and_replace_as_those_of_pathlib(url: str) -> None:
-    folder = UPath(f"{url}/folder")
-    folder.mkdir()
-    (folder / "new").write_text("new")
-    (folder / "old").write_text("old")
-    (folder / "new").replace(folder / "old")
-    folder.fs.volume.symlink("none", "/folder/dangling")
+def test_upath_remove_and_replace_behave_like_pathlib(url: str) -> None:
+    directory = UPath(f"{url}/folder")
+    directory.mkdir()
+    (directory / "new").write_text("new")
+    (directory / "old").write_text("old")
+    (directory / "new").replace(directory / "old")
+    directory.fs.volume.symlink("none", "/folder/dangling")
     with pytest.raises(OSError, match="not empty"):
-        folder.rmdir()
+        directory.rmdir()
 
-    assert (folder / "old").read_text() == "new"
-    (folder / "dangling").unlink()
-    (folder / "dangling").unlink(missing_ok=True)
+    assert (directory / "old").read_text() == "new"
+    (directory / "dangling").unlink()
+    (directory / "dangling").unlink(missing_ok=True)
     with pytest.raises(FileNotFoundError):
-        (folder / "dangling").unlink()
+        (directory / "dangling").unlink()
     with pytest.raises(NotADirectoryError):
-        (folder / "old").rmdir(recursive=True)
-    folder.rmdir(recursive=True)
-    assert not folder.exists()
+        (directory / "old").rmdir(recursive=True)
+    directory.rmdir(recursive=True)
+    assert not directory.exists()
 
 
-def test_rsync_of_fsspec_takes_the_spec_from_the_url(url: str, tmp_path: Path) -> None:
+def test_fsspec_rsync_takes_spec_from_url(url: str, tmp_path: Path) -> None:
     (tmp_path / "new").mkdir()
     (tmp_path / "new/f").write_text("text")
     with pytest.raises(ValueError, match=r"inst_kwargs=\{'default_method': 'options'\}"):
@@ -416,8 +424,8 @@ def test_rsync_of_fsspec_takes_the_spec_from_the_url(url: str, tmp_path: Path) -
 
 
 @pytest.mark.parametrize(("compression", "module"), [("gzip", gzip), ("bz2", bz2), ("xz", lzma)])
-def test_a_compressed_file_is_whole_when_it_is_closed(url: str, compression: str, module: ModuleType) -> None:
-    """Other programs may read it at once, before this one uses the volume again."""
+def test_compressed_file_is_complete_on_close(url: str, compression: str, module: ModuleType) -> None:
+    """Another process may read it before this one uses the volume again."""
     fs, _ = fsspec.url_to_fs(f"{url}/")
     for mode, data in (("wb", b"text"), ("w", "text")):
         with fs.open("/f", mode, compression=compression) as file:
@@ -432,14 +440,14 @@ def test_a_compressed_file_is_whole_when_it_is_closed(url: str, compression: str
 
 
 @pytest.mark.filterwarnings("ignore:unclosed")
-def test_a_compressed_file_that_is_dropped_is_written_with_the_next_call(url: str) -> None:
+def test_dropped_compressed_file_is_flushed_by_next_call(url: str) -> None:
     fs, _ = fsspec.url_to_fs(f"{url}/")
     fs.open("/f", "wb", compression="bz2").write(b"text")
 
     assert bz2.decompress(fs.cat("/f")) == b"text"
 
 
-def test_other_filesystems_are_put_on_top(url: str) -> None:
+def test_chained_cache_and_zip_urls_work(url: str) -> None:
     with fsspec.open(f"{url}/a.txt", "wb") as file:
         file.write(b"text")
     with fsspec.open(f"simplecache::{url}/a.txt") as file:
@@ -450,10 +458,10 @@ def test_other_filesystems_are_put_on_top(url: str) -> None:
         assert file.read() == b"text"
 
 
-# --- what fsspec's tests leave out -----------------------------------------------------------------------------------
+# --- behaviour that fsspec's suite does not cover ---------------------------------------------------------------------
 
 
-def test_ranges_are_those_of_a_slice(fs: VolumeFileSystem) -> None:
+def test_byte_ranges_follow_slice_semantics(fs: VolumeFileSystem) -> None:
     data = bytes(range(100))
     fs.pipe("/f", data)
     for start in (None, 0, 5, -5, 99, 200, -200):
@@ -463,7 +471,7 @@ def test_ranges_are_those_of_a_slice(fs: VolumeFileSystem) -> None:
     assert fs.cat_ranges(["/f", "/none"], 0, 3)[0] == data[:3]
 
 
-def test_a_wrong_argument_costs_no_contents(fs: VolumeFileSystem, tmp_path: Path) -> None:
+def test_invalid_argument_leaves_file_contents_intact(fs: VolumeFileSystem, tmp_path: Path) -> None:
     fs.pipe("/f", b"old")
     (tmp_path / "new").write_bytes(b"new")
     calls: list[Callable[[], object]] = [
@@ -486,7 +494,7 @@ def test_a_wrong_argument_costs_no_contents(fs: VolumeFileSystem, tmp_path: Path
         assert fs.cat("/f") == b"old"
 
 
-def test_a_file_is_not_copied_onto_itself(fs: VolumeFileSystem) -> None:
+def test_copying_file_onto_itself_is_refused(fs: VolumeFileSystem) -> None:
     fs.pipe({"/d/f": b"text", "/d/e/g": b"more"})
     fs.volume.symlink("f", "/d/soft")
     fs.volume.link("/d/f", "/d/hard")
@@ -499,8 +507,8 @@ def test_a_file_is_not_copied_onto_itself(fs: VolumeFileSystem) -> None:
     assert fs.cat(["/d/f", "/d/e/g"]) == {"/d/f": b"text", "/d/e/g": b"more"}
 
 
-def test_a_file_of_a_brick_is_neither_put_into_its_volume_nor_got_from_there(url: str) -> None:
-    """The copy would empty the file that it reads."""
+def test_put_and_get_refuse_local_paths_inside_bricks(url: str) -> None:
+    """The copy would truncate its own source."""
     fs, _ = fsspec.url_to_fs(f"{url}/")
     fs.pipe({"/d/f": b"text"})
     for copy in (lambda: fs.put("a/d/f", "/d/f"), lambda: fs.get("/d/f", "b/d/f"), lambda: fs.get("/d/f", "a/new")):
@@ -511,7 +519,7 @@ def test_a_file_of_a_brick_is_neither_put_into_its_volume_nor_got_from_there(url
     assert [fs.cat("/d/f"), Path("a/d/f").read_bytes(), Path("b/d/f").read_bytes()] == [b"text"] * 3
 
 
-def test_names_are_moved_removed_and_told_with_their_times(fs: VolumeFileSystem) -> None:
+def test_ls_info_mv_and_rm_handle_files_directories_and_symlinks(fs: VolumeFileSystem) -> None:
     fs.pipe({"/d/a": b"1", "/d/e/b": b"22"})
     fs.volume.symlink("a", "/d/soft")
     fs.volume.symlink("none", "/d/dangling")
@@ -524,7 +532,7 @@ def test_names_are_moved_removed_and_told_with_their_times(fs: VolumeFileSystem)
         "/d/dangling": ("other", True),
     }
     assert fs.ls("/d/a", detail=False) == ["/d/a"]
-    for each in (fs.info("/d/dangling"), listed["/d/dangling"]):  # from either copy, which have times of their own
+    for each in (fs.info("/d/dangling"), listed["/d/dangling"]):  # timestamps differ between replicas
         assert (each["type"], each["size"], each["destination"]) == ("other", 4, "none")
     assert (fs.du("/d/e"), fs.du("/d")) == (2, 1 + 1 + 2 + len("none"))
     assert [fs.exists(path) for path in ("/d/soft", "/d/dangling", "/d/a/below", "/none")] == [
@@ -574,7 +582,7 @@ TREE = {"/a": b"a", "/d/b": b"b", "/d/e/b": b"deep", "/d/e/f/g": b"deeper"}
         (["/a", "/d/b"], ["/n", "/m"], {}, {"/a": "/n", "/d/b": "/m"}),
     ],
 )
-def test_a_move_keeps_every_file(
+def test_mv_with_globs_and_lists_keeps_every_file(
     fs: VolumeFileSystem,
     source: str | list[str],
     target: str | list[str],
@@ -591,7 +599,7 @@ def test_a_move_keeps_every_file(
     ("sources", "targets"),
     [(["/a", "/d/b"], ["/d/b", "/a"]), (["/a", "/d/b"], ["/n", "/n"]), (["/d/b", "/d/e/b"], "/n")],
 )
-def test_a_move_that_would_lose_a_file_is_refused(
+def test_mv_that_would_lose_a_file_is_refused(
     fs: VolumeFileSystem, sources: list[str], targets: list[str] | str
 ) -> None:
     fs.pipe(TREE)
@@ -602,7 +610,7 @@ def test_a_move_that_would_lose_a_file_is_refused(
     assert fs.cat("/", recursive=True, on_error="omit") == TREE
 
 
-def test_a_removal_takes_no_more_than_it_was_told(fs: VolumeFileSystem) -> None:
+def test_rm_removes_only_requested_paths_and_depth(fs: VolumeFileSystem) -> None:
     fs.pipe({**TREE, "/d/empty/f": b""})
     fs.rm("/d/empty/f")
     fs.rm("/d", recursive=True, maxdepth=1)
@@ -614,8 +622,8 @@ def test_a_removal_takes_no_more_than_it_was_told(fs: VolumeFileSystem) -> None:
 
 
 @pytest.mark.parametrize("missing", ["/run[1]", "/run?", "/run[1]/f", "/run[1]/*", ["/run[1]"], "/run[0-9]*"])
-def test_only_a_star_makes_a_removal_a_pattern(fs: VolumeFileSystem, missing: str | list[str]) -> None:
-    """zarr removes the name of a new array, and that of each chunk of zeros, without a look whether it is there."""
+def test_rm_treats_only_star_as_wildcard(fs: VolumeFileSystem, missing: str | list[str]) -> None:
+    """zarr removes the path of a new array, and of each all-zero chunk, without checking that it exists."""
     fs.pipe("/run1/f", b"")
     with pytest.raises(FileNotFoundError):
         fs.rm(missing, recursive=True)
@@ -631,7 +639,9 @@ def test_only_a_star_makes_a_removal_a_pattern(fs: VolumeFileSystem, missing: st
 @pytest.mark.parametrize(
     ("path", "maxdepth"), [("/t", 3), ("/t/link", 3), ("/t/**/x", None), ("/t/*/x", None), ("/*", 5), ("/t/**", None)]
 )
-def test_a_removal_goes_through_no_symlink_that_it_finds(fs: VolumeFileSystem, path: str, maxdepth: int | None) -> None:
+def test_recursive_rm_does_not_follow_discovered_symlinks(
+    fs: VolumeFileSystem, path: str, maxdepth: int | None
+) -> None:
     fs.pipe({"/in/keep/x": b"", "/in/d/t/own/x": b""})
     fs.symlink("/in/keep", "/in/d/t/link")
     fs.symlink("/in/d", "/named")
@@ -642,7 +652,7 @@ def test_a_removal_goes_through_no_symlink_that_it_finds(fs: VolumeFileSystem, p
     assert fs.find("/in/d") != before
 
 
-def test_copies_that_share_a_path_are_made_in_their_order(fs: VolumeFileSystem, tmp_path: Path) -> None:
+def test_copies_sharing_a_path_run_in_order(fs: VolumeFileSystem, tmp_path: Path) -> None:
     data = {name: name.encode() * (300_000 - number) for number, name in enumerate(("/0", "/1", "/2"))}
     for _ in range(5):
         fs.pipe(data)
@@ -656,7 +666,7 @@ def test_copies_that_share_a_path_are_made_in_their_order(fs: VolumeFileSystem, 
     assert [fs.cat("/one"), (tmp_path / "one").read_bytes(), fs.cat("/put")] == [b"short"] * 3
 
 
-def test_a_file_that_is_written_has_no_name_that_pandas_2_would_open_on_the_local_disk(fs: VolumeFileSystem) -> None:
+def test_binary_writer_has_no_name_attribute_for_pandas_to_reopen(fs: VolumeFileSystem) -> None:
     with fs.transaction, fs.open("/held", "wb") as held:
         assert not hasattr(held, "name")
     with fs.open("/a", "wb") as plain, fs.volume.open("/b", "wb", buffering=-1) as own:
@@ -669,7 +679,7 @@ def test_a_file_that_is_written_has_no_name_that_pandas_2_would_open_on_the_loca
 
 
 @pytest.mark.parametrize(("source", "target"), [("", ""), ("/", ""), ("", "/"), ("", "/new")])
-def test_a_folder_with_brackets_is_copied_as_any_other(
+def test_directory_with_brackets_is_copied_like_any_other(
     fs: VolumeFileSystem, tmp_path: Path, source: str, target: str
 ) -> None:
     def copied(name: str) -> list[str]:
@@ -688,7 +698,7 @@ def test_a_folder_with_brackets_is_copied_as_any_other(
     assert copied("Rome [2019]") == copied("Rome 2019")
 
 
-def test_brackets_in_a_list_and_above_a_pattern_are_those_of_names(fs: VolumeFileSystem, tmp_path: Path) -> None:
+def test_brackets_are_literal_in_lists_and_glob_parents(fs: VolumeFileSystem, tmp_path: Path) -> None:
     for name in ("x1", "x[1]"):
         (tmp_path / name).write_text(name)
     fs.put([f"{tmp_path}/x1", f"{tmp_path}/x[1]"], "/t[1]/")
@@ -696,14 +706,14 @@ def test_brackets_in_a_list_and_above_a_pattern_are_those_of_names(fs: VolumeFil
     fs.mv("/t[1]/*", "/moved/")
     fs.rm([])
     assert fs.find("/") == ["/moved/x1", "/moved/x[1]", "/t1/other"]
-    for folder, name in (("d[1]", "right"), ("d1", "wrong")):
-        (tmp_path / folder).mkdir()
-        (tmp_path / folder / name).touch()
+    for directory, name in (("d[1]", "right"), ("d1", "wrong")):
+        (tmp_path / directory).mkdir()
+        (tmp_path / directory / name).touch()
     fs.put(f"{tmp_path}/d[1]/*", "/put/")
     assert fs.find("/put") == ["/put/right"]
 
 
-def test_a_symlink_is_not_moved_onto_its_own_file(fs: VolumeFileSystem) -> None:
+def test_moving_symlink_onto_its_target_is_refused(fs: VolumeFileSystem) -> None:
     fs.pipe({"/trip/a": b"photo", "/trip/b": b"other"})
     fs.symlink("/trip/a", "/a")
     with pytest.raises(OSError, match="symlink to the file that it would replace"):
@@ -712,7 +722,7 @@ def test_a_symlink_is_not_moved_onto_its_own_file(fs: VolumeFileSystem) -> None:
     assert fs.cat("/trip/a") == fs.cat("/trip/b") == b"photo"
 
 
-def test_a_name_that_exists_is_no_pattern(fs: VolumeFileSystem, tmp_path: Path) -> None:
+def test_existing_path_is_not_expanded_as_glob(fs: VolumeFileSystem, tmp_path: Path) -> None:
     """`report[1].csv` is what browsers call a second download; as a pattern it means `report1.csv`."""
     (tmp_path / "x[1]").write_bytes(b"own")
     (tmp_path / "x1").write_bytes(b"other")
@@ -730,7 +740,7 @@ def test_a_name_that_exists_is_no_pattern(fs: VolumeFileSystem, tmp_path: Path) 
     assert fs.cat("/x[1]") == {"/x1": b"other"}
 
 
-def test_a_transaction_shows_all_files_or_none(fs: VolumeFileSystem) -> None:
+def test_transaction_commits_all_files_or_none(fs: VolumeFileSystem) -> None:
     fs.pipe("/a", b"old")
     with fs.transaction:
         for name in "ab":
@@ -746,7 +756,7 @@ def test_a_transaction_shows_all_files_or_none(fs: VolumeFileSystem) -> None:
     assert (fs.cat("/a"), fs.ls("/", detail=False)) == (b"new", ["/a", "/b"])
 
 
-def test_a_transaction_puts_back_what_it_has_removed(fs: VolumeFileSystem) -> None:
+def test_transaction_rollback_restores_removed_entries(fs: VolumeFileSystem) -> None:
     old = {"/set/k=1/old": b"1", "/set/k=2/old": b"2", "/set/k=3/old": b"3"}
 
     def replace() -> None:
@@ -769,7 +779,7 @@ def test_a_transaction_puts_back_what_it_has_removed(fs: VolumeFileSystem) -> No
     assert fs.cat(fs.find("/set")) == {"/set/k=1/old": b"again", "/set/k=2/new": b"new"}
 
 
-def test_a_transaction_covers_all_filesystems_that_its_thread_has_of_the_volume(url: str) -> None:
+def test_transaction_covers_all_filesystem_instances_in_its_thread(url: str) -> None:
     def abort(fs: VolumeFileSystem, **options: object) -> None:
         with suppress(KeyError), fs.transaction:
             with fsspec.open(f"{url}/table", "wb", **options) as file:
@@ -784,7 +794,7 @@ def test_a_transaction_covers_all_filesystems_that_its_thread_has_of_the_volume(
     assert fs.cat(fs.find("/")) == {"/table": b"old"}
 
 
-def test_a_transaction_of_a_function_is_a_part_of_that_of_its_caller(fs: VolumeFileSystem) -> None:
+def test_nested_transaction_commits_only_with_outer_one(fs: VolumeFileSystem) -> None:
     def save(path: str, fails: bool = False) -> None:
         with fs.transaction:
             fs.pipe(path, b"new")
@@ -804,7 +814,7 @@ def test_a_transaction_of_a_function_is_a_part_of_that_of_its_caller(fs: VolumeF
     assert fs.find("/") == ["/inner", "/outer"]
 
 
-def test_a_transaction_moves_and_copies_no_old_bytes(fs: VolumeFileSystem) -> None:
+def test_transaction_refuses_to_move_or_copy_pending_write(fs: VolumeFileSystem) -> None:
     fs.pipe("/stage/table", b"old")
     with fs.transaction:
         fs.pipe("/stage/table", b"new")
@@ -815,34 +825,32 @@ def test_a_transaction_moves_and_copies_no_old_bytes(fs: VolumeFileSystem) -> No
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP], ids=lambda number: number.name)
-def test_ctrl_c_waits_for_the_last_file_of_a_transaction(
+def test_signal_is_deferred_until_commit_completes(
     fs: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
-    def commit(held: PendingWrite, usual=PendingWrite.commit) -> None:
-        usual(held)
+    def commit(held: PendingWrite, original=PendingWrite.commit) -> None:
+        original(held)
         if held.path == "/a":
             signal.raise_signal(number)
 
     monkeypatch.setattr(PendingWrite, "commit", commit)
-    usual = signal.signal(number, signal.default_int_handler)
+    original = signal.signal(number, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt), fs.transaction:
             [fs.pipe(path, b"new") for path in ("/a", "/b")]
         assert signal.getsignal(number) is signal.default_int_handler
     finally:
-        signal.signal(number, usual)
+        signal.signal(number, original)
     assert fs.find("/") == ["/a", "/b"]
 
 
-def test_a_transaction_has_what_a_forgotten_file_held(fs: VolumeFileSystem) -> None:
+def test_transaction_commits_data_of_unclosed_file(fs: VolumeFileSystem) -> None:
     with fs.transaction, pytest.warns(ResourceWarning):
         fs.open("/a", "w").write("text")
     assert (fs.cat("/a"), fs.find("/")) == (b"text", ["/a"])
 
 
-def test_a_transaction_holds_back_whole_files_and_refuses_what_it_cannot_take_back(
-    fs: VolumeFileSystem, tmp_path: Path
-) -> None:
+def test_transaction_defers_writes_and_refuses_in_place_updates(fs: VolumeFileSystem, tmp_path: Path) -> None:
     fs.pipe({"/a": b"old", "/b": b"old"})
     (tmp_path / "new").write_bytes(b"new")
 
@@ -875,7 +883,7 @@ def test_a_transaction_holds_back_whole_files_and_refuses_what_it_cannot_take_ba
     }
 
 
-def test_a_transaction_goes_on_without_a_file_that_could_not_be_opened(fs: VolumeFileSystem) -> None:
+def test_transaction_continues_after_failed_open(fs: VolumeFileSystem) -> None:
     fs.pipe("/a", b"old")
     with fs.transaction:
         for path, mode in (("/a/below", "wb"), ("/a", "xb")):
@@ -885,7 +893,7 @@ def test_a_transaction_goes_on_without_a_file_that_could_not_be_opened(fs: Volum
     assert {path: fs.cat(path) for path in fs.find("/")} == {"/a": b"old", "/b": b"new"}
 
 
-def test_a_transaction_adds_to_a_file_and_keeps_what_was_there(fs: VolumeFileSystem) -> None:
+def test_transactional_append_preserves_concurrent_append(fs: VolumeFileSystem) -> None:
     fs.pipe("/a", b"old")
     with fs.transaction:
         for path in ("/a", "/new/" + "ü" * 125):
@@ -901,8 +909,8 @@ def test_a_transaction_adds_to_a_file_and_keeps_what_was_there(fs: VolumeFileSys
     assert list(fs.cat("/", recursive=True, on_error="omit").values()) == [b"old from another program new", b" new"]
 
 
-def test_a_volume_that_cannot_answer_is_not_empty(tmp_path: Path) -> None:
-    """zarr would make a new array, and `get` would copy half a tree."""
+def test_io_error_is_raised_instead_of_empty_result(tmp_path: Path) -> None:
+    """Otherwise zarr would create a new array, and `get` would copy half a tree."""
     spec = f"""
 volume brick
   type storage/memory
@@ -918,7 +926,7 @@ end-volume
     fs = fsspec.filesystem("volgraph", spec=spec)
     fs.pipe("/d/f", b"text")
     Path(tmp_path / "broken").touch()
-    looks: list[Callable[[], object]] = [
+    queries: list[Callable[[], object]] = [
         lambda: fs.isfile("/d/f"),
         lambda: fs.isdir("/d"),
         lambda: fs.exists("/d/f"),
@@ -930,9 +938,9 @@ end-volume
         lambda: list(fs.get_mapper("/d")),
         lambda: "f" in fs.get_mapper("/d"),
     ]
-    for look in looks:
+    for query in queries:
         with pytest.raises(OSError, match="Input/output error"):
-            look()
+            query()
     Path(tmp_path / "broken").unlink()
 
     assert fs.find("/d") == ["/d/f"]
@@ -945,7 +953,7 @@ end-volume
     fs.close()
 
 
-def test_symlinks_to_directories_are_followed_but_not_in_circles(fs: VolumeFileSystem, tmp_path: Path) -> None:
+def test_traversal_follows_directory_symlinks_but_not_cycles(fs: VolumeFileSystem, tmp_path: Path) -> None:
     fs.pipe({"/d/old/f": b"text"})
     for target, path in ((".", "/d/self"), ("circle", "/d/circle"), ("..", "/d/up"), ("old", "/d/new"), ("d", "/e")):
         fs.volume.symlink(target, path)
@@ -958,8 +966,8 @@ def test_symlinks_to_directories_are_followed_but_not_in_circles(fs: VolumeFileS
     assert [each.read_bytes() for each in tmp_path.rglob("f")] == [b"text"] * 2
 
 
-def test_a_walk_is_that_of_the_local_filesystem(fs: VolumeFileSystem, tmp_path: Path) -> None:
-    """Also where there is no such directory, and where the caller takes names out."""
+def test_walk_matches_local_filesystem(fs: VolumeFileSystem, tmp_path: Path) -> None:
+    """This includes missing directories, and pruning by the caller."""
     local = fsspec.filesystem("file")
     tops = [(fs, "/top"), (local, f"{tmp_path}/top")]
     for each, top in tops:
@@ -1003,8 +1011,8 @@ def test_a_walk_is_that_of_the_local_filesystem(fs: VolumeFileSystem, tmp_path: 
             list(each.walk(f"{top}/none", on_error="raise"))
 
 
-def test_links_and_permissions_are_those_of_the_local_filesystem(fs: VolumeFileSystem, tmp_path: Path) -> None:
-    answers = []
+def test_links_and_permissions_match_local_filesystem(fs: VolumeFileSystem, tmp_path: Path) -> None:
+    results = []
     for each, top in ((fs, "/top"), (fsspec.filesystem("file"), f"{tmp_path}/top")):
         each.makedirs(f"{top}/d")
         each.pipe(f"{top}/f", b"text")
@@ -1022,7 +1030,7 @@ def test_links_and_permissions_are_those_of_the_local_filesystem(fs: VolumeFileS
         with pytest.raises(FileExistsError):
             each.symlink(f"{top}/f", f"{top}/d/hard")
         paths = [f"{top}/{name}" for name in ("f", "d/hard", "d/soft", "d/dangling", "none", "f/below")]
-        answers.append(
+        results.append(
             (
                 [(each.islink(path), each.lexists(path), each.exists(path)) for path in paths],
                 [(oct(info["mode"]), info["nlink"], info["size"]) for info in map(each.info, paths[:3])],
@@ -1030,11 +1038,11 @@ def test_links_and_permissions_are_those_of_the_local_filesystem(fs: VolumeFileS
             )
         )
 
-    assert answers[0] == answers[1]
+    assert results[0] == results[1]
 
 
-def test_a_copy_makes_the_folders_above_a_new_local_file(fs: VolumeFileSystem, tmp_path: Path) -> None:
-    """As that of most filesystems of fsspec, and as `get`."""
+def test_get_file_creates_local_parent_directories(fs: VolumeFileSystem, tmp_path: Path) -> None:
+    """`get` and most fsspec filesystems do the same."""
     fs.pipe("/f", b"text")
     fs.get_file("/f", f"{tmp_path}/new/folder/f")
     with pytest.raises(FileNotFoundError):
@@ -1044,8 +1052,8 @@ def test_a_copy_makes_the_folders_above_a_new_local_file(fs: VolumeFileSystem, t
     assert os.listdir(tmp_path) == ["new"]
 
 
-def test_a_copy_that_breaks_off_leaves_no_half_file(tmp_path: Path) -> None:
-    """Only a file that was there before stays, under the name that it had."""
+def test_failed_copy_leaves_no_partial_new_file(tmp_path: Path) -> None:
+    """A destination that existed before is not removed."""
     spec = f"""
 volume brick
   type storage/memory
@@ -1080,7 +1088,7 @@ end-volume
     fs.close()
 
 
-def test_a_file_that_took_the_place_of_a_half_one_stays(fs: VolumeFileSystem, tmp_path: Path) -> None:
+def test_failed_copy_does_not_remove_replaced_destination(fs: VolumeFileSystem, tmp_path: Path) -> None:
     fs.pipe("/f", b"text")
 
     class Replacing(fsspec.Callback):
@@ -1138,7 +1146,7 @@ def interrupt_at_delayed_fop(fs: VolumeFileSystem, call: Callable[[], object]) -
         wait_until(lambda: asyncio.all_tasks(fs.loop) <= tasks, "the end of the interrupted call")
 
 
-def test_an_interrupt_ends_the_work_and_not_only_the_wait(tmp_path: Path) -> None:
+def test_interrupt_cancels_the_running_operation(tmp_path: Path) -> None:
     fs = fsspec.filesystem("volgraph", spec=SLOW)
     fs.pipe({f"/d/{number}": b"" for number in range(200)})
     interrupt_at_delayed_fop(fs, lambda: fs.rm("/d", recursive=True))
@@ -1150,23 +1158,23 @@ def test_an_interrupt_ends_the_work_and_not_only_the_wait(tmp_path: Path) -> Non
     fs.close()
 
 
-def test_an_interrupt_leaves_no_file_that_was_just_being_made() -> None:
+def test_interrupt_during_create_leaves_no_file() -> None:
     fs = fsspec.filesystem("volgraph", spec=SLOW.replace("unlink,writev", "create"))
 
-    def hold_back() -> None:
+    def open_in_transaction() -> None:
         with fs.transaction:
             fs.open("/f", "wb")
 
-    for call in (hold_back, lambda: fs.pipe("/f", b"text")):
+    for call in (open_in_transaction, lambda: fs.pipe("/f", b"text")):
         interrupt_at_delayed_fop(fs, call)
         assert fs.ls("/") == []
     fs.close()
 
 
-def test_a_transaction_holds_back_nothing_that_other_threads_write(url: str) -> None:
+def test_transaction_does_not_defer_writes_of_other_threads(url: str) -> None:
     begun, written = threading.Event(), threading.Event()
 
-    def break_off() -> None:
+    def fail_transaction() -> None:
         with pytest.raises(ZeroDivisionError), fsspec.url_to_fs(url)[0].transaction:
             with fsspec.open(f"{url}/half", "w") as file:
                 file.write("half of it")
@@ -1174,7 +1182,7 @@ def test_a_transaction_holds_back_nothing_that_other_threads_write(url: str) -> 
             written.wait(30)
             raise ZeroDivisionError
 
-    thread = threading.Thread(target=break_off)
+    thread = threading.Thread(target=fail_transaction)
     thread.start()
     assert begun.wait(30)
     with fsspec.open(f"{url}/orders", "w") as file:
@@ -1190,8 +1198,8 @@ def test_a_transaction_holds_back_nothing_that_other_threads_write(url: str) -> 
     assert fs.cat("/table") == b"whole"
 
 
-def test_a_transaction_that_did_not_end_is_taken_back_by_the_next_one(fs: VolumeFileSystem) -> None:
-    fs.transaction.__enter__()  # and an interrupt comes at the first line of `__exit__`
+def test_abandoned_transaction_is_rolled_back_by_next_one(fs: VolumeFileSystem) -> None:
+    fs.transaction.__enter__()  # as if `__exit__` were interrupted at its first line
     with fs.open("/f", "wb") as file:
         file.write(b"text")
     with fs.transaction:
@@ -1199,8 +1207,8 @@ def test_a_transaction_that_did_not_end_is_taken_back_by_the_next_one(fs: Volume
     assert fs.ls("/") == []
 
 
-def test_a_file_in_conflict_names_the_command_that_tells_more(url: str) -> None:
-    """A bare "Input/output error" would mean that the disk is dying."""
+def test_conflict_error_suggests_heal_info_command(url: str) -> None:
+    """A bare "Input/output error" would suggest a failing disk."""
     for name in "ab":
         Path(name, "f").write_text(f"text of {name}")
     fs, _ = fsspec.url_to_fs(f"{url}/")
@@ -1216,10 +1224,10 @@ def test_a_file_in_conflict_names_the_command_that_tells_more(url: str) -> None:
     assert [Path(name, "f").read_text() for name in "ab"] == ["text of a", "text of b"]
 
 
-# --- a spec that is edited -------------------------------------------------------------------------------------------
+# --- edited specs -----------------------------------------------------------------------------------------------------
 
 
-def test_an_edited_spec_is_followed_and_open_files_go_on(url: str) -> None:
+def test_edited_spec_applies_while_open_files_keep_old_volume(url: str) -> None:
     for name in "cd":
         os.mkdir(name)
     spec = Path("mirror.vol")
@@ -1242,8 +1250,8 @@ def test_an_edited_spec_is_followed_and_open_files_go_on(url: str) -> None:
         assert sorted(same.listdir("/")) == ["new", "newer"]
 
 
-def test_a_spec_that_means_the_same_keeps_its_volume(url: str) -> None:
-    """A new one would not know which copy is behind."""
+def test_equivalent_spec_edit_reuses_volume(url: str) -> None:
+    """A new volume would not know which replica is stale."""
     spec = Path("mirror.vol")
     text = spec.read_text()
     fs, _ = fsspec.url_to_fs(f"{url}/")
@@ -1262,13 +1270,13 @@ def test_a_spec_that_means_the_same_keeps_its_volume(url: str) -> None:
 
 
 def edit(spec: Path) -> None:
-    """It means the same disks, and another graph."""
+    """Change the graph, but not the bricks."""
     old, new = "type cluster/afr", "type cluster/afr\n  option read-subvolume b"
     text = spec.read_text()
     spec.write_text(text.replace(new, old) if new in text else text.replace(old, new))
 
 
-def test_an_edited_spec_that_needs_disks_of_open_files_names_them_and_what_helps(url: str) -> None:
+def test_spec_edit_blocked_by_open_files_names_them(url: str) -> None:
     spec = Path("mirror.vol")
     fs, _ = fsspec.url_to_fs(f"{url}/")
     with fs.open("/f", "wb") as file:
@@ -1289,20 +1297,20 @@ def test_an_edited_spec_that_needs_disks_of_open_files_names_them_and_what_helps
 
 
 @pytest.mark.filterwarnings("ignore:unclosed")
-def test_an_edited_spec_is_followed_though_files_were_dropped_without_a_close(url: str) -> None:
-    """pandas drops those of parquet so, and the user of a notebook has no file to close."""
+def test_dropped_unclosed_files_do_not_block_spec_edit(url: str) -> None:
+    """pandas drops Parquet files without closing them, so a notebook user has nothing to close."""
     frame = pandas.DataFrame({"a": [1, 2]})
     fs, _ = fsspec.url_to_fs(f"{url}/")
 
     def drop(mode: str) -> None:
         fs.open("/f", mode).write(b"text") if mode == "wb" else fs.open("/f").read()
 
-    def drop_circle() -> None:
-        circle: list[object] = [fs.open("/f")]
-        circle.append(circle)
+    def drop_cycle() -> None:
+        cycle: list[object] = [fs.open("/f")]
+        cycle.append(cycle)
 
     frame.to_parquet(f"{url}/t")
-    for use in (lambda: pandas.read_parquet(f"{url}/t"), lambda: drop("wb"), lambda: drop("rb"), drop_circle):
+    for use in (lambda: pandas.read_parquet(f"{url}/t"), lambda: drop("wb"), lambda: drop("rb"), drop_cycle):
         use()
         edit(Path("mirror.vol"))
         assert pandas.read_parquet(f"{url}/t").equals(frame)
@@ -1312,7 +1320,7 @@ def test_an_edited_spec_is_followed_though_files_were_dropped_without_a_close(ur
 # --- loops, threads and processes ------------------------------------------------------------------------------------
 
 
-def test_coroutines_run_in_any_loop_over_one_graph(url: str) -> None:
+def test_several_event_loops_share_one_volume(url: str) -> None:
     async def use(name: str) -> None:
         fs = fsspec.filesystem("volgraph", spec="mirror.vol", asynchronous=True)
         await fs._pipe({f"/{name}/{number}": b"text" for number in range(5)})
@@ -1338,7 +1346,7 @@ def test_coroutines_run_in_any_loop_over_one_graph(url: str) -> None:
         assert sorted(same.listdir("/")) == ["x", "y", "z"]
 
 
-def test_a_filesystem_and_a_file_that_is_read_are_pickled(url: str) -> None:
+def test_filesystem_and_open_reader_can_be_pickled(url: str) -> None:
     fs, _ = fsspec.url_to_fs(f"{url}/")
     fs.pipe("/f", b"0123456789")
     with fs.open("/f") as file:
@@ -1349,7 +1357,7 @@ def test_a_filesystem_and_a_file_that_is_read_are_pickled(url: str) -> None:
     assert fsspec.AbstractFileSystem.from_json(fs.to_json()) is fs
 
 
-def test_a_closed_filesystem_frees_the_disks_and_opens_again(url: str) -> None:
+def test_closed_filesystem_releases_bricks_and_reopens_on_use(url: str) -> None:
     fs, _ = fsspec.url_to_fs(f"{url}/")
     fs.pipe("/f", b"text")
 
@@ -1383,8 +1391,8 @@ file.write(b"held")
 """
 
 
-def test_a_forked_process_uses_the_disks_of_its_parent(url: str, tmp_path: Path) -> None:
-    """And a program that ends with an open file neither waits nor loses what that holds."""
+def test_forked_process_shares_bricks_of_parent(url: str, tmp_path: Path) -> None:
+    """The parent also exits with an open file, and must neither hang nor lose its buffer."""
     done = subprocess.run([sys.executable, "-W", "ignore", "-c", CHILD], capture_output=True, text=True, timeout=60)
 
     assert (done.returncode, done.stderr) == (0, "")
@@ -1404,7 +1412,7 @@ own.write("abc")
 """
 
 
-def test_a_program_that_ends_without_a_close_loses_nothing_of_text_or_compressed_files(url: str) -> None:
+def test_exit_flushes_unclosed_text_and_compressed_files(url: str) -> None:
     done = subprocess.run([sys.executable, "-c", UNCLOSED], capture_output=True, text=True, timeout=60)
 
     assert (done.returncode, done.stderr) == (0, "")
@@ -1413,14 +1421,14 @@ def test_a_program_that_ends_without_a_close_loses_nothing_of_text_or_compressed
     assert bz2.decompress(Path("a/w-bz2").read_bytes()) == b"abc"
 
 
-def test_nothing_else_imports_fsspec() -> None:
+def test_importing_volgraph_does_not_import_fsspec() -> None:
     code = "import sys, volgraph; volgraph.connect_sync; print('fsspec' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
 
     assert done.stdout.strip() == "False"
 
 
-def test_a_spec_that_is_missing_is_not_taken_for_a_missing_file(url: str) -> None:
+def test_missing_spec_is_not_reported_as_missing_file(url: str) -> None:
     """pyarrow and zarr would name only the path in the volume."""
     import pyarrow.dataset
     import zarr
@@ -1438,7 +1446,7 @@ def test_a_spec_that_is_missing_is_not_taken_for_a_missing_file(url: str) -> Non
 
 
 @pytest.mark.parametrize("text", ["mirror.vol:/", "volgraph://mirror.vol:/photos"])
-def test_a_url_in_place_of_a_spec_is_told_the_spec(text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_url_passed_as_spec_gets_suggestion(text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("mirror.vol").write_text(MEMORY)
     with pytest.raises(FileNotFoundError, match=r"is mirror\.vol meant\?"):
@@ -1446,7 +1454,7 @@ def test_a_url_in_place_of_a_spec_is_told_the_spec(text: str, tmp_path: Path, mo
 
 
 @pytest.mark.parametrize("paths", [[""], ("",), ["/a", ""]])
-def test_an_empty_path_in_a_list_does_not_remove_the_root(fs: VolumeFileSystem, paths: list[str]) -> None:
+def test_empty_path_in_list_does_not_remove_root(fs: VolumeFileSystem, paths: list[str]) -> None:
     fs.pipe({"/a": b"", "/d/b": b""})
     with pytest.raises(FileNotFoundError):
         fs.rm(paths, recursive=True)
@@ -1454,7 +1462,7 @@ def test_an_empty_path_in_a_list_does_not_remove_the_root(fs: VolumeFileSystem, 
 
 
 @pytest.mark.parametrize(("old", "new"), [("", "/d"), ([""], "/d"), ([""], ["/new"]), (["/a"], [""]), (["/d"], [""])])
-def test_an_empty_path_neither_moves_nor_replaces_the_root(fs: VolumeFileSystem, old: object, new: object) -> None:
+def test_empty_path_neither_moves_nor_replaces_root(fs: VolumeFileSystem, old: object, new: object) -> None:
     fs.pipe({"/a": b"", "/d/b": b""})
     with pytest.raises(OSError):
         fs.mv(old, new, recursive=True)

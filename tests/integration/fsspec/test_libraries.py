@@ -1,4 +1,4 @@
-"""pandas, pyarrow, zarr and dask work on a mirror of two served directories, and go on when one of them is lost."""
+"""pandas, pyarrow, zarr and dask work on a mirror of two servers, and continue when one is lost."""
 
 import asyncio
 import subprocess
@@ -29,17 +29,17 @@ FRAME = pandas.DataFrame({"name": [f"n{number}" for number in range(1000)], "siz
 
 
 class Mirror:
-    """`url` leads to its root. `lose` kills the server of one copy, at whatever work."""
+    """A served mirror whose root is at `url`."""
 
-    def __init__(self, folder: Path, servers: list[Served]) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, servers: list[Served]) -> None:
+        self.directory = directory
         self.servers = servers
-        spec = folder / "mirror.vol"
+        spec = directory / "mirror.vol"
         spec.write_text(mirror_of(*servers))
         self.url = f"volgraph://{spec}:"
 
-    def lose(self) -> None:
-        """Twice is once."""
+    def kill_replica(self) -> None:
+        """Kill the second server, if it is still running."""
         self.servers[1].kill()
 
 
@@ -53,22 +53,22 @@ def mirror(tmp_path: Path) -> Iterator[Mirror]:
             volume.close()
 
 
-def test_pandas_writes_and_reads_tables_while_a_copy_is_lost(mirror: Mirror) -> None:
+def test_pandas_reads_and_writes_survive_replica_loss(mirror: Mirror) -> None:
     FRAME.to_parquet(f"{mirror.url}/tables/one.parquet")
     FRAME.to_csv(f"{mirror.url}/tables/one.csv.gz", index=False)
     rows = pandas.read_csv(f"{mirror.url}/tables/one.csv.gz", chunksize=300)
     chunks = [next(rows)]
-    mirror.lose()
+    mirror.kill_replica()
     chunks += list(rows)
     FRAME.to_parquet(f"{mirror.url}/tables/two.parquet")
 
     assert pandas.concat(chunks).equals(FRAME)
     for name in ("one", "two"):
         assert pandas.read_parquet(f"{mirror.url}/tables/{name}.parquet", columns=["size"]).equals(FRAME[["size"]])
-    assert sorted(path.name for path in (mirror.folder / "b/tables").iterdir()) == ["one.csv.gz", "one.parquet"]
+    assert sorted(path.name for path in (mirror.directory / "b/tables").iterdir()) == ["one.csv.gz", "one.parquet"]
 
 
-def test_a_dataset_of_pyarrow_is_read_while_a_copy_is_lost(mirror: Mirror) -> None:
+def test_pyarrow_dataset_scan_survives_replica_loss(mirror: Mirror) -> None:
     fs, root = fsspec.url_to_fs(f"{mirror.url}/set")
     table = pyarrow.table({"part": [number % 4 for number in range(1000)], "size": list(range(1000))})
     partitioning = pyarrow.dataset.partitioning(pyarrow.schema([("part", pyarrow.int64())]), flavor="hive")
@@ -76,44 +76,44 @@ def test_a_dataset_of_pyarrow_is_read_while_a_copy_is_lost(mirror: Mirror) -> No
     found = pyarrow.dataset.dataset(root, filesystem=fs, partitioning=partitioning)
     batches = found.to_batches()
     first = next(batches).num_rows
-    mirror.lose()
+    mirror.kill_replica()
 
     assert first + sum(batch.num_rows for batch in batches) == 1000
     assert found.to_table(filter=pyarrow.dataset.field("part") == 3)["size"].to_pylist() == list(range(3, 1000, 4))
 
 
-def test_zarr_fills_an_array_while_a_copy_is_lost(mirror: Mirror) -> None:
+def test_zarr_array_write_survives_replica_loss(mirror: Mirror) -> None:
     numbers = numpy.arange(40_000).reshape(200, 200)
     array = zarr.create_array(f"{mirror.url}/array", shape=numbers.shape, chunks=(50, 50), dtype=numbers.dtype)
     array[:100] = numbers[:100]
-    mirror.lose()
+    mirror.kill_replica()
     array[100:] = numbers[100:]
 
     assert (zarr.open_array(f"{mirror.url}/array", mode="r")[:] == numbers).all()
 
 
-def test_zarr_s_coroutines_work_in_a_loop_of_their_own(mirror: Mirror) -> None:
+def test_async_zarr_on_own_loop_survives_replica_loss(mirror: Mirror) -> None:
     async def use() -> None:
-        fs = fsspec.filesystem("volgraph", spec=str(mirror.folder / "mirror.vol"), asynchronous=True)
+        fs = fsspec.filesystem("volgraph", spec=str(mirror.directory / "mirror.vol"), asynchronous=True)
         store = zarr.storage.FsspecStore(fs, path="/array")
         array = await zarr.api.asynchronous.create(shape=(100,), chunks=(10,), dtype="i8", store=store)
         await array.setitem(slice(0, 50), numpy.arange(50))
-        mirror.lose()
+        mirror.kill_replica()
         await array.setitem(slice(50, 100), numpy.arange(50, 100))
         assert (await array.getitem(slice(None)) == numpy.arange(100)).all()
 
     asyncio.run(use())
 
 
-def test_dask_works_with_two_processes_while_a_copy_is_lost(mirror: Mirror) -> None:
-    """Each of them opens the volume anew, from the spec that the URL names."""
+def test_dask_worker_processes_survive_replica_loss(mirror: Mirror) -> None:
+    """Each worker opens the volume itself, from the spec in the URL."""
     frame = dask.dataframe.from_pandas(FRAME, npartitions=4)
     processes = ProcessPoolExecutor(2, get_context("spawn"))
     with processes, dask.config.set(scheduler="processes", pool=processes):
         frame.to_parquet(f"{mirror.url}/frame")
         found = dask.dataframe.read_parquet(f"{mirror.url}/frame")
         assert found["size"].sum().compute() == FRAME["size"].sum()
-        mirror.lose()
+        mirror.kill_replica()
         assert found["size"].sum().compute() == FRAME["size"].sum()
         frame.to_csv(f"{mirror.url}/csv/*.csv")
 
@@ -147,7 +147,7 @@ def test_dask_cannot_overwrite_the_table_that_it_reads(tmp_path: Path) -> None:
         fs.close()
 
 
-def test_a_forked_process_opens_the_volume_anew(mirror: Mirror) -> None:
+def test_forked_process_reopens_served_volume(mirror: Mirror) -> None:
     code = f"""
 import fsspec, os
 fs, _ = fsspec.url_to_fs("{mirror.url}/")
@@ -163,7 +163,7 @@ print(fs.cat("/child"))
     assert python("-W", "ignore", "-c", code) == "b'parent'\n"
 
 
-# --- what is shown to newcomers --------------------------------------------------------------------------------------
+# --- examples ---------------------------------------------------------------------------------------------------------
 
 
 def python(*command: str | Path, **options: Any) -> str:
@@ -172,20 +172,20 @@ def python(*command: str | Path, **options: Any) -> str:
     return done.stdout
 
 
-def test_the_example_of_a_lost_disk(tmp_path: Path) -> None:
+def test_pandas_mirror_example_heals_lost_disk(tmp_path: Path) -> None:
     for name in "ab":
         (tmp_path / name).mkdir()
-    told = python(ROOT / "examples/pandas_mirror.py", tmp_path)
+    output = python(ROOT / "examples/pandas_mirror.py", tmp_path)
 
-    assert "1  Rome       14" in told
-    assert told.endswith("on both disks again: True\n")
+    assert "1  Rome       14" in output
+    assert output.endswith("on both disks again: True\n")
     for name in ("monday", "tuesday"):
         assert (tmp_path / f"a/{name}.parquet").read_bytes() == (tmp_path / f"b/{name}.parquet").read_bytes()
 
 
-def test_the_example_of_a_volume_of_servers(mirror: Mirror) -> None:
-    """With a GlusterFS it is tried in tests/interop."""
+def test_pandas_server_example_runs_with_one_server_lost(mirror: Mirror) -> None:
+    """tests/interop runs it against GlusterFS."""
     for _ in range(2):
-        told = python(ROOT / "examples/pandas_glusterfs.py", mirror.folder / "mirror.vol", input="\n\n\n")
-        assert [f"1  Rome       14     {turn}" in told for turn in range(3)] == [True] * 3
-        mirror.lose()
+        output = python(ROOT / "examples/pandas_glusterfs.py", mirror.directory / "mirror.vol", input="\n\n\n")
+        assert [f"1  Rome       14     {turn}" in output for turn in range(3)] == [True] * 3
+        mirror.kill_replica()

@@ -1,4 +1,4 @@
-"""Transactions of the fsspec filesystem: who takes part, files that are left open, and what cannot be taken back."""
+"""Transactions of the fsspec filesystem: their scope, unclosed files, failed rollbacks and moves."""
 
 import asyncio
 import errno
@@ -30,7 +30,7 @@ from volgraph.fsspec.files import PendingWrite
 from volgraph.fsspec.filesystem import VolumeFileSystem
 
 MEMORY = "volume a\n  type storage/memory\nend-volume\n"
-UNSURE = """
+FLAKY = """
 volume brick
   type storage/posix
   option directory a
@@ -53,11 +53,11 @@ def fs() -> Iterator[VolumeFileSystem]:
 
 
 @pytest.fixture
-def unsure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[VolumeFileSystem]:
-    """Out of reach while there is a file `outage`."""
+def flaky(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[VolumeFileSystem]:
+    """A filesystem that is unreachable while the file `outage` exists."""
     monkeypatch.chdir(tmp_path)
     os.mkdir("a")
-    Path("a spec.vol").write_text(UNSURE)
+    Path("a spec.vol").write_text(FLAKY)
     found = fsspec.filesystem("volgraph", spec="a spec.vol", params={"folder": str(tmp_path)})
     yield found
     found.close()
@@ -72,10 +72,10 @@ def in_a_thread(work: Callable[..., object], *args: object) -> object:
         return pool.submit(work, *args).result()
 
 
-# --- who takes part --------------------------------------------------------------------------------------------------
+# --- scope ------------------------------------------------------------------------------------------------------------
 
 
-def test_another_thread_keeps_what_it_writes_through_the_same_filesystem(fs: VolumeFileSystem) -> None:
+def test_rollback_keeps_writes_of_another_thread(fs: VolumeFileSystem) -> None:
     def write() -> None:
         with fs.open("/log", "ab") as file:
             file.write(b" line")
@@ -93,7 +93,7 @@ def test_another_thread_keeps_what_it_writes_through_the_same_filesystem(fs: Vol
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.parametrize("inside", [False, True])
-def test_each_task_has_a_transaction_of_its_own(fs: VolumeFileSystem, backend: str, inside: bool) -> None:
+def test_each_task_has_its_own_transaction(fs: VolumeFileSystem, backend: str, inside: bool) -> None:
     async def fails(begun: anyio.Event, written: anyio.Event) -> None:
         with suppress(KeyError), fs.transaction:
             fs.pipe("/dropped", b"")
@@ -121,7 +121,7 @@ def test_each_task_has_a_transaction_of_its_own(fs: VolumeFileSystem, backend: s
     assert fs.find("/") == ["/own", "/plain"]
 
 
-def test_the_threads_of_dask_take_part(fs: VolumeFileSystem) -> None:
+def test_dask_threads_join_callers_transaction(fs: VolumeFileSystem) -> None:
     def write(path: str) -> None:
         fsspec.filesystem("volgraph", spec=MEMORY).pipe(path, b"")
 
@@ -132,13 +132,13 @@ def test_the_threads_of_dask_take_part(fs: VolumeFileSystem) -> None:
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
-def test_the_threads_of_pyarrow_work_for_the_thread_that_has_called_it(fs: VolumeFileSystem, wrapped: bool) -> None:
+def test_pyarrow_threads_join_only_their_callers_transaction(fs: VolumeFileSystem, wrapped: bool) -> None:
     own = pyarrow.fs.SubTreeFileSystem("/", pyarrow.fs.PyFileSystem(pyarrow.fs.FSSpecHandler(fs))) if wrapped else fs
 
     def write(path: str, number: int) -> None:
         table = pyarrow.table({"part": [1, 2], "n": [number] * 2})
-        how = {"format": "ipc", "partitioning": ["part"], "existing_data_behavior": "delete_matching"}
-        pyarrow.dataset.write_dataset(table, path, filesystem=own, **how)
+        options = {"format": "ipc", "partitioning": ["part"], "existing_data_behavior": "delete_matching"}
+        pyarrow.dataset.write_dataset(table, path, filesystem=own, **options)
 
     write("table", 1)
     old = contents(fs)
@@ -149,16 +149,16 @@ def test_the_threads_of_pyarrow_work_for_the_thread_that_has_called_it(fs: Volum
     assert contents(fs) == old | {path.replace("table", "other"): data for path, data in old.items()}
 
 
-def test_a_part_is_replaced_twice_by_pyarrow(fs: VolumeFileSystem) -> None:
-    how = {"format": "ipc", "filesystem": fs}
+def test_pyarrow_replaces_part_twice_in_one_transaction(fs: VolumeFileSystem) -> None:
+    options = {"format": "ipc", "filesystem": fs}
     with fs.transaction:
         for number in (1, 2):
             named = {"basename_template": f"{number}-{{i}}", "existing_data_behavior": "delete_matching"}
-            pyarrow.dataset.write_dataset(pyarrow.table({"n": [number]}), "table", **how, **named)
+            pyarrow.dataset.write_dataset(pyarrow.table({"n": [number]}), "table", **options, **named)
     assert fs.find("/") == ["/table/2-0"]
 
 
-def test_a_new_file_is_not_written_over_because_a_listing_did_not_show_it(fs: VolumeFileSystem) -> None:
+def test_pending_file_missing_from_listing_is_not_overwritten(fs: VolumeFileSystem) -> None:
     def append(data: bytes) -> None:
         """As dask does."""
         number = len(fs.glob("/table/part.*"))
@@ -174,7 +174,7 @@ def test_a_new_file_is_not_written_over_because_a_listing_did_not_show_it(fs: Vo
     assert contents(fs) == {"/table/part.0": b"first", "/table/part.1": b"second", "/table/summary": b"again"}
 
 
-def test_zarr_takes_part_and_reads_what_it_has_written(fs: VolumeFileSystem) -> None:
+def test_zarr_joins_transaction_and_reads_its_own_writes(fs: VolumeFileSystem) -> None:
     where = {"store": "volgraph:///z", "storage_options": {"spec": MEMORY}}
 
     def replace() -> None:
@@ -196,7 +196,7 @@ def test_zarr_takes_part_and_reads_what_it_has_written(fs: VolumeFileSystem) -> 
     assert fs.find("/") == ["/z/a/c/0", "/z/a/zarr.json", "/z/zarr.json"]
 
 
-def test_work_that_outlasts_a_failed_transaction_changes_nothing(fs: VolumeFileSystem) -> None:
+def test_work_outliving_failed_transaction_raises_ecanceled(fs: VolumeFileSystem) -> None:
     """As zarr's does after Ctrl-C."""
 
     def nested() -> None:
@@ -217,9 +217,7 @@ def test_work_that_outlasts_a_failed_transaction_changes_nothing(fs: VolumeFileS
     assert contents(fs) == {"/a": b"old", "/b": b"new"}
 
 
-def test_a_transaction_waits_for_a_write_that_is_under_way(
-    fs: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_commit_waits_for_write_in_flight(fs: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     async def check(held: PendingWrite) -> None:
         begun.set()
         await asyncio.sleep(0.05)
@@ -233,7 +231,7 @@ def test_a_transaction_waits_for_a_write_that_is_under_way(
     assert contents(fs) == {"/a": b"new"}
 
 
-def test_a_transaction_may_be_begun_by_hand_and_ended_in_another_thread(fs: VolumeFileSystem) -> None:
+def test_explicit_transaction_can_end_in_another_thread(fs: VolumeFileSystem) -> None:
     fs.start_transaction()
     fs.pipe("/a", b"")
     assert not fs.exists("/a")
@@ -247,7 +245,7 @@ def test_a_transaction_may_be_begun_by_hand_and_ended_in_another_thread(fs: Volu
     assert fs.find("/") == ["/a", "/b", "/c"]
 
 
-def test_a_removal_that_is_taken_back_leaves_what_the_outer_block_has_written(fs: VolumeFileSystem) -> None:
+def test_inner_rollback_of_removal_keeps_outer_writes(fs: VolumeFileSystem) -> None:
     def fail() -> None:
         with suppress(KeyError), fs.transaction:
             fs.rm("/d", recursive=True)
@@ -274,7 +272,7 @@ print(fs.find("/"))
 """
 
 
-def test_a_forked_process_writes_for_itself(unsure: VolumeFileSystem) -> None:
+def test_forked_process_does_not_join_parent_transaction(flaky: VolumeFileSystem) -> None:
     done = subprocess.run([sys.executable, "-W", "ignore", "-c", FORKS], capture_output=True, text=True, timeout=60)
 
     assert (done.stdout, done.stderr) == ("['/child', '/own', '/parent']\n", "")
@@ -283,7 +281,7 @@ def test_a_forked_process_writes_for_itself(unsure: VolumeFileSystem) -> None:
 # --- files that are left open ----------------------------------------------------------------------------------------
 
 
-def test_a_file_that_is_still_open_at_the_end_is_whole(fs: VolumeFileSystem) -> None:
+def test_commit_flushes_and_closes_open_files(fs: VolumeFileSystem) -> None:
     with fs.transaction:
         files = [
             fs.open("/text", "w"),
@@ -299,13 +297,13 @@ def test_a_file_that_is_still_open_at_the_end_is_whole(fs: VolumeFileSystem) -> 
     assert [fs.cat("/text"), gzip.decompress(fs.cat("/packed")), fs.cat("/by-url")] == [b"new"] * 3
 
 
-# --- what cannot be taken back ---------------------------------------------------------------------------------------
+# --- failed rollbacks -------------------------------------------------------------------------------------------------
 
 OLD = {"/set/a": b"old", "/set/b": b"old", "/table": b"old"}
 
 
-def break_off(fs: VolumeFileSystem) -> str:
-    """Returns what is told."""
+def fail_during_outage(fs: VolumeFileSystem) -> str:
+    """Interrupt a transaction with an outage, and return the note on its error."""
     fs.pipe(OLD)
     with pytest.raises(OSError, match="not connected") as caught, fs.transaction:
         fs.rm(["/table", "/set/a"])
@@ -316,50 +314,50 @@ def break_off(fs: VolumeFileSystem) -> str:
     return caught.value.__notes__[-1]
 
 
-def type_commands(told: str) -> None:
-    """All in one process, which is quicker."""
-    commands = [shlex.split(line) for line in re.findall(r": volgraph (.*)", told)]
+def run_suggested_commands(note: str) -> None:
+    """Run the suggested commands, in one process for speed."""
+    commands = [shlex.split(line) for line in re.findall(r": volgraph (.*)", note)]
     code = f"from volgraph.command import main\nfor words in {commands}: assert not main(words), words"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-def test_what_an_outage_leaves_hidden_is_put_back_by_the_next_call(
-    unsure: VolumeFileSystem, caplog: pytest.LogCaptureFixture
+def test_next_call_completes_rollback_interrupted_by_outage(
+    flaky: VolumeFileSystem, caplog: pytest.LogCaptureFixture
 ) -> None:
-    told = break_off(unsure)
-    assert all(f"{path} stays hidden" in told for path in ("/table", "/set", "/set/a"))
-    assert told in caplog.messages
+    note = fail_during_outage(flaky)
+    assert all(f"{path} stays hidden" in note for path in ("/table", "/set", "/set/a"))
+    assert note in caplog.messages
     with pytest.raises(OSError, match="not connected"):
-        unsure.exists("/table")
+        flaky.exists("/table")
     os.unlink("outage")
-    assert contents(unsure) == OLD
+    assert contents(flaky) == OLD
 
 
-def test_the_commands_bring_back_what_an_outage_leaves_hidden(unsure: VolumeFileSystem) -> None:
-    told = break_off(unsure)
-    unsure.close()
+def test_suggested_commands_complete_interrupted_rollback(flaky: VolumeFileSystem) -> None:
+    note = fail_during_outage(flaky)
+    flaky.close()
     os.unlink("outage")
-    type_commands(told)
-    assert contents(unsure) == OLD
+    run_suggested_commands(note)
+    assert contents(flaky) == OLD
 
 
-def test_a_removed_file_whose_name_is_taken_is_named(unsure: VolumeFileSystem) -> None:
-    unsure.pipe("/table", b"old")
-    with pytest.raises(KeyError) as caught, unsure.transaction:
-        unsure.rm("/table")
-        in_a_thread(unsure.pipe, "/table", b"theirs")
+def test_rollback_suggests_new_name_when_old_path_is_taken(flaky: VolumeFileSystem) -> None:
+    flaky.pipe("/table", b"old")
+    with pytest.raises(KeyError) as caught, flaky.transaction:
+        flaky.rm("/table")
+        in_a_thread(flaky.pipe, "/table", b"theirs")
         raise KeyError
-    type_commands(caught.value.__notes__[-1])
-    assert [(path[:10], data) for path, data in contents(unsure).items()] == [
+    run_suggested_commands(caught.value.__notes__[-1])
+    assert [(path[:10], data) for path, data in contents(flaky).items()] == [
         ("/table", b"theirs"),
         ("/table.old", b"old"),
     ]
 
 
-def test_an_outage_after_the_commit_names_what_only_takes_room(unsure: VolumeFileSystem) -> None:
-    unsure.pipe("/table", b"old")
-    with pytest.raises(OSError, match=r"is committed.*\n.*volgraph rm .*\.removed"), unsure.transaction:
-        unsure.rm("/table")
+def test_outage_after_commit_reports_leftover_files(flaky: VolumeFileSystem) -> None:
+    flaky.pipe("/table", b"old")
+    with pytest.raises(OSError, match=r"is committed.*\n.*volgraph rm .*\.removed"), flaky.transaction:
+        flaky.rm("/table")
         Path("outage").touch()
 
 
@@ -378,45 +376,47 @@ def move_around(fs: VolumeFileSystem) -> None:
 
 
 @pytest.fixture(params=["hard links", "no hard links"])
-def filled(request: pytest.FixtureRequest, fs: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch) -> VolumeFileSystem:
+def populated(
+    request: pytest.FixtureRequest, fs: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch
+) -> VolumeFileSystem:
     if request.param == "no hard links":
         monkeypatch.setattr(Volume, "link", AsyncMock(side_effect=OSError(errno.EOPNOTSUPP, "no hard links")))
     fs.pipe(BEFORE_MOVES)
     return fs
 
 
-def test_a_failed_transaction_undoes_moves_and_restores_what_they_replaced(filled: VolumeFileSystem) -> None:
-    with suppress(KeyError), filled.transaction:
-        move_around(filled)
+def test_rollback_undoes_moves_and_restores_replaced_files(populated: VolumeFileSystem) -> None:
+    with suppress(KeyError), populated.transaction:
+        move_around(populated)
         raise KeyError
-    assert contents(filled) == BEFORE_MOVES
+    assert contents(populated) == BEFORE_MOVES
 
 
-def test_a_committed_move_leaves_nothing_hidden(filled: VolumeFileSystem) -> None:
-    with filled.transaction:
-        move_around(filled)
-    assert contents(filled) == {"/a": b"new", "/new/dir/f": b"a"}
+def test_committed_moves_leave_no_hidden_files(populated: VolumeFileSystem) -> None:
+    with populated.transaction:
+        move_around(populated)
+    assert contents(populated) == {"/a": b"new", "/new/dir/f": b"a"}
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_a_refused_move_changes_nothing(
-    filled: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch, commit: bool
+def test_refused_move_in_transaction_changes_nothing(
+    populated: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch, commit: bool
 ) -> None:
-    async def rename(vol: Volume, old: str, new: str, usual=Volume.rename) -> None:
+    async def rename(vol: Volume, old: str, new: str, original=Volume.rename) -> None:
         if old == "/a":
             raise PermissionError(errno.EACCES, "refused")
-        await usual(vol, old, new)
+        await original(vol, old, new)
 
     monkeypatch.setattr(Volume, "rename", rename)
-    with suppress(KeyError), filled.transaction:
+    with suppress(KeyError), populated.transaction:
         with pytest.raises(PermissionError):
-            filled.mv("/a", "/b")
+            populated.mv("/a", "/b")
         if not commit:
             raise KeyError
-    assert contents(filled) == BEFORE_MOVES
+    assert contents(populated) == BEFORE_MOVES
 
 
-def test_a_move_onto_a_pending_write_is_refused(fs: VolumeFileSystem) -> None:
+def test_move_onto_pending_write_is_refused(fs: VolumeFileSystem) -> None:
     """The commit would overwrite the moved file."""
     fs.pipe("/a", b"a")
     with fs.transaction:
@@ -426,7 +426,7 @@ def test_a_move_onto_a_pending_write_is_refused(fs: VolumeFileSystem) -> None:
     assert contents(fs) == {"/a": b"a", "/b": b"b"}
 
 
-def test_a_rollback_overwrites_no_file_that_took_the_name_of_a_moved_one(fs: VolumeFileSystem) -> None:
+def test_move_rollback_does_not_overwrite_new_file_at_source(fs: VolumeFileSystem) -> None:
     fs.pipe({"/a": b"a", "/b": b"b"})
     with pytest.raises(KeyError) as caught, fs.transaction:
         fs.mv("/a", "/b")
@@ -436,12 +436,12 @@ def test_a_rollback_overwrites_no_file_that_took_the_name_of_a_moved_one(fs: Vol
     assert "the old /a stays moved, because its path is taken" in caught.value.__notes__[0]
 
 
-def test_a_move_is_undone_after_an_outage(unsure: VolumeFileSystem) -> None:
-    unsure.pipe(BEFORE_MOVES)
-    with pytest.raises(KeyError) as caught, unsure.transaction:
-        unsure.mv("/a", "/b")
+def test_move_is_rolled_back_after_outage(flaky: VolumeFileSystem) -> None:
+    flaky.pipe(BEFORE_MOVES)
+    with pytest.raises(KeyError) as caught, flaky.transaction:
+        flaky.mv("/a", "/b")
         Path("outage").touch()
         raise KeyError
     assert "/a stays moved; to restore it" in caught.value.__notes__[0]
     Path("outage").unlink()
-    assert contents(unsure) == BEFORE_MOVES
+    assert contents(flaky) == BEFORE_MOVES

@@ -1,4 +1,4 @@
-"""Calls of an attached program, with owners that come and go at the worst moment."""
+"""Calls of an attached client while owners start and exit at the worst moments."""
 
 import errno
 import functools
@@ -29,51 +29,51 @@ class WithDisks:
 
 
 def attached() -> FailoverClient:
-    """It has no bricks, and so never finds an owner by itself."""
+    """Return a client without bricks, which never finds an owner by itself."""
     return FailoverClient("mirror", [OwnerClient("owner", remote_host="pid-0", remote_subvolume="mirror")])
 
 
 @on_the_virtual_clock
-async def test_an_owner_that_ends_as_soon_as_it_has_come_is_waited_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_waits_again_when_new_owner_exits_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "OWNER_SECONDS", 0.1)
     node = attached()
     async with Graph(node):
         node.notify(ChildDown(node.client))
         node.notify(ChildUp(node.client))
         node.notify(ChildDown(node.client))  # in the same turn of the event loop
-        assert not node._back.settled  # else the call below would never let the loop go on
+        assert not node._back.settled  # otherwise the call below would spin without yielding
         with pytest.raises(OSError, match="open the volume again") as caught, anyio.fail_after(20):
             await node.lookup(Call(), ROOT_LOC)
     assert caught.value.errno == errno.ENOTCONN
 
 
 @on_the_virtual_clock
-async def test_an_owner_that_is_about_to_come_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_keeps_waiting_while_successor_is_starting(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine `volgraph keep` needs many seconds to load."""
     monkeypatch.setattr(client, "OWNER_SECONDS", 0.1)
     monkeypatch.setattr(client, "LOOK_SECONDS", 0.05)
-    node, looks = attached(), [False, *[True] * 9]
+    node, polls = attached(), [False, *[True] * 9]
 
     class Starting(WithDisks):
         def start(self) -> bool:
-            return bool(looks) and looks.pop(0)
+            return bool(polls) and polls.pop(0)
 
     node._successor = Starting()
     async with Graph(node):
         node.notify(ChildDown(node.client))
         with pytest.raises(OSError, match="open the volume again"), anyio.fail_after(20):
             await node.lookup(Call(), ROOT_LOC)
-    assert looks == []
+    assert polls == []
 
 
 @on_the_virtual_clock
-async def test_a_next_owner_that_cannot_start_is_not_tried_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failing_successor_is_started_limited_number_of_times(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "OWNER_SECONDS", 1.0)
     monkeypatch.setattr(client, "LOOK_SECONDS", 0.01)
     node, started = attached(), list[bool]()
 
     class Failing(WithDisks):
-        """Each second look finds the process that the last one has started."""
+        """Every second poll finds the process that the previous one started."""
 
         def start(self) -> bool:
             started.append(len(started) % 2 == 1)
@@ -87,16 +87,15 @@ async def test_a_next_owner_that_cannot_start_is_not_tried_for_ever(monkeypatch:
 
 
 @on_the_virtual_clock
-async def test_an_answer_counts_though_the_owner_has_ended_since(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Asked again, the next owner would say the same of a file that was never there; the call would take it for its own
-    work, and report that it has removed the file."""
+async def test_error_reply_is_not_retried_after_owner_exits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a retry, the client would take ENOENT for the effect of its first attempt, and report success."""
     node = attached()
     calls = Calls(node.client, lambda: 0.0, 0, 0)
-    asked = list[Loc]()
+    requests = list[Loc]()
 
     async def unlink(call: Call, loc: Loc, flags: int) -> None:
-        assert not asked
-        asked.append(loc)
+        assert not requests
+        requests.append(loc)
         calls.ended.resolve("the owner has ended")
         raise FileNotFoundError(errno.ENOENT, "no such file")
 
@@ -108,22 +107,22 @@ async def test_an_answer_counts_though_the_owner_has_ended_since(monkeypatch: py
 
 
 @on_the_virtual_clock
-async def test_a_call_that_waits_for_an_owner_ends_with_the_volume(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else a program that gets Ctrl-C meanwhile waits for it, half a minute long."""
+async def test_closing_volume_fails_call_waiting_for_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a process would take half a minute to exit after Ctrl-C."""
     node = attached()
     monkeypatch.setattr(client, "OWNER_SECONDS", 100.0)
     with anyio.fail_after(10):
         async with Graph(node) as graph:
             node.notify(ChildUp(node.client))
             node.notify(ChildDown(node.client))
-            coming = graph.tasks.start(node.lookup(Call(), ROOT_LOC))
+            future = graph.tasks.start(node.lookup(Call(), ROOT_LOC))
             await anyio.wait_all_tasks_blocked()
     with pytest.raises(OSError, match="closed while it waited"):
-        coming.result()
+        future.result()
 
 
 @on_the_virtual_clock
-async def test_a_disk_that_returns_just_as_the_volume_goes_down_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disk_returning_as_volume_goes_down_starts_successor(monkeypatch: pytest.MonkeyPatch) -> None:
     node, starts_with_a_disk = attached(), []
 
     class Successor:

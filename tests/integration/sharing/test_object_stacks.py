@@ -44,7 +44,7 @@ def is_closed_cleanly(root):
 
 
 @pytest.mark.parametrize("how", ["end", "kill"])
-def test_keep_takes_over_a_stack_of_built_in_types(root, how, caplog):
+def test_keeper_takes_over_stack_of_built_in_types(root, how, caplog):
     with owner(root, stacks.mirror) as first, volgraph.open_sync(stacks.mirror(root)) as vol:
         assert not caplog.messages
         with vol.open("/f", "wb") as file:
@@ -201,7 +201,7 @@ def test_class_in_the_main_script_matches_only_the_same_code(root):
 
 
 @pytest.mark.parametrize(("factory", "options"), [(stacks.mirror, ()), (stacks.with_plugin, PLUGIN)])
-def test_saved_spec_serves_status_heal_and_keep_while_the_stack_is_open(root, factory, options):
+def test_saved_spec_serves_commands_while_stack_is_open(root, factory, options):
     spec = str(root / "saved.vol")
     with owner(root, factory) as first, volgraph.open_sync(factory(root)) as vol:
         first.tell(f"volgraph.to_spec(source).save({spec!r})")
@@ -219,7 +219,7 @@ def test_saved_spec_serves_status_heal_and_keep_while_the_stack_is_open(root, fa
             vol.close()
 
 
-def test_password_reaches_no_command_line_environment_log_or_public_file(root, caplog, monkeypatch):
+def test_password_appears_only_in_private_spec_file(root, caplog, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(root))
     server = Server(
         "server",

@@ -1,4 +1,4 @@
-"""The owner ends or is killed while others work through it: their calls wait for the next one."""
+"""The owner exits or is killed while clients use it. Their calls wait for the next owner."""
 
 import errno
 import os
@@ -20,7 +20,7 @@ from volgraph.sharing import client, successor
 
 @pytest.fixture(autouse=True)
 def _no_keeper(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Here the next owner is a program of the test, but for the tests of `volgraph keep`."""
+    """Start no automatic successor, except in the tests named `test_volgraph_keep*`."""
     monkeypatch.setattr(successor, "IDLE_SECONDS", 1)
     if not request.function.__name__.startswith("test_volgraph_keep"):
         monkeypatch.setattr(successor.Successor, "start", lambda self: None)
@@ -32,7 +32,7 @@ def spec(tmp_path: Path) -> str:
     return write_mirror_spec(tmp_path)
 
 
-class Following:
+class NextOwner:
     """Starts the next owner in the background."""
 
     def __init__(self, spec: str, before: str = "") -> None:
@@ -56,9 +56,9 @@ class Following:
 
 
 @contextmanager
-def following(spec: str, before: str = "") -> Iterator[Following]:
+def next_owner(spec: str, before: str = "") -> Iterator[NextOwner]:
     """Enter this first: the next owner must outlive the volumes that use it."""
-    owner = Following(spec, before)
+    owner = NextOwner(spec, before)
     try:
         yield owner
     finally:
@@ -66,9 +66,9 @@ def following(spec: str, before: str = "") -> Iterator[Following]:
 
 
 @pytest.mark.parametrize("killed", [True, False])
-def test_calls_wait_for_the_next_owner_and_files_stay_open(spec: str, killed: bool) -> None:
+def test_calls_and_open_files_survive_owner_change(spec: str, killed: bool) -> None:
     with (
-        following(spec) as second,
+        next_owner(spec) as second,
         program(spec) as first,
         volgraph.open_sync(spec) as vol,
         vol.open("/f", "w+b") as file,
@@ -81,26 +81,26 @@ def test_calls_wait_for_the_next_owner_and_files_stay_open(spec: str, killed: bo
         assert second.program.tell("vol.read_bytes('/f')") == "b'abcdef'"
 
 
-HEALS_LATE = """
+NO_BACKGROUND_HEAL = """
 from volgraph.translators.cluster.afr.heal.daemon import HealDaemon
 HealDaemon.wake = lambda self: None
 """
 
 
-def test_clients_see_no_change_that_is_still_to_be_healed(spec: str, tmp_path: Path) -> None:
+def test_heal_after_owner_crash_changes_nothing_clients_have_read(spec: str, tmp_path: Path) -> None:
     """The owner is killed when it has written to one copy only."""
     with program(spec) as first:
         first.tell("globals().update(file=vol.open('/f', 'wb', buffering=0)) or file.write(b'old')")
         first.kill()
     with (tmp_path / "a/f").open("r+b") as copy:
         copy.write(b"new")
-    with program(spec, HEALS_LATE), volgraph.open_sync(spec) as vol:
+    with program(spec, NO_BACKGROUND_HEAL), volgraph.open_sync(spec) as vol:
         seen = vol.read_bytes("/f")
         vol.heal()
         assert vol.read_bytes("/f") == seen
 
 
-ENDING = """
+EXITS_IN_STATFS = """
 import errno, os, threading
 from volgraph.translators.cluster.afr import Afr
 async def statfs(self, call, loc):
@@ -110,17 +110,15 @@ Afr.statfs = statfs
 """
 
 
-def test_a_call_that_the_ending_owner_refuses_waits_for_the_next_one(
-    spec: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_call_refused_by_exiting_owner_waits_for_successor(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "LOOK_SECONDS", HANG_SECONDS)  # the time that the owner has to exit
-    with following(spec) as second, program(spec, ENDING) as first, volgraph.open_sync(spec) as vol:
+    with next_owner(spec) as second, program(spec, EXITS_IN_STATFS) as first, volgraph.open_sync(spec) as vol:
         second.after(first)
         assert vol.statvfs("/").f_blocks > 0
 
 
 @pytest.mark.parametrize("noticed", [True, False])
-def test_volgraph_keep_takes_disks_that_come_back_after_the_owner_has_ended(spec, tmp_path, monkeypatch, noticed):
+def test_volgraph_keep_takes_over_disks_returning_after_owner_exit(spec, tmp_path, monkeypatch, noticed):
     monkeypatch.setattr(client, "OWNER_SECONDS", 0.5)
     checked = f"storage/posix\n  option health-check-interval {0.2 if noticed else 600}"
     Path(spec).write_text(Path(spec).read_text().replace("storage/posix", checked))
@@ -140,7 +138,7 @@ def test_volgraph_keep_takes_disks_that_come_back_after_the_owner_has_ended(spec
     wait_until(lambda: not lives(keeper), "the keeper has ended")
 
 
-def test_volgraph_keep_takes_over_until_nobody_uses_the_volume(spec: str, tmp_path: Path) -> None:
+def test_volgraph_keep_takes_over_and_exits_when_idle(spec: str, tmp_path: Path) -> None:
     record = tmp_path / "a/.glusterfs/volgraph.owner"
     with program(spec) as first:
         with volgraph.open_sync(spec) as vol, vol.open("/f", "w+b") as file:
@@ -154,7 +152,7 @@ def test_volgraph_keep_takes_over_until_nobody_uses_the_volume(spec: str, tmp_pa
         assert str(os.getpid()) in record.read_text()
 
 
-def test_a_program_that_closes_the_volume_starts_no_next_owner(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closing_client_starts_no_successor(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     started = list[successor.Successor]()
     monkeypatch.setattr(successor.Successor, "start", started.append)
     with program(spec):
@@ -163,9 +161,11 @@ def test_a_program_that_closes_the_volume_starts_no_next_owner(spec: str, monkey
         assert started == []
 
 
-def test_without_a_next_owner_the_error_says_what_to_do(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_successor_gives_enotconn_with_hint_until_one_starts(
+    spec: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(client, "OWNER_SECONDS", 0.5)
-    with following(spec) as second, program(spec) as first, volgraph.open_sync(spec) as vol:
+    with next_owner(spec) as second, program(spec) as first, volgraph.open_sync(spec) as vol:
         first.kill()
         with pytest.raises(OSError, match="open the volume again") as caught:
             vol.listdir("/")
@@ -177,9 +177,9 @@ def test_without_a_next_owner_the_error_says_what_to_do(spec: str, monkeypatch: 
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only the bricks of root have files of several users")
-def test_a_file_that_was_made_read_only_meanwhile_stays_open(spec: str) -> None:
-    """As git does with each object. An ordinary user opens it again at the next owner."""
-    with following(spec, STRANGER) as second, program(spec, STRANGER) as first:
+def test_open_file_made_read_only_stays_writable_after_failover(spec: str) -> None:
+    """git does this with each object. The unprivileged client must be able to reopen it on the next owner."""
+    with next_owner(spec, STRANGER) as second, program(spec, STRANGER) as first:
         first.tell("vol.chmod('/', 0o777)")
         with volgraph.open_sync(spec) as vol, vol.open("/f", "w+b") as file:
             vol.chmod("/f", 0o444)
@@ -188,7 +188,7 @@ def test_a_file_that_was_made_read_only_meanwhile_stays_open(spec: str) -> None:
             assert file.write(b"text") == 4
 
 
-DIES_AFTER = """
+DIES_BEFORE_REPLY = """
 import os
 from volgraph.translators.protocol.server.dispatch import Dispatcher
 succeed = Dispatcher._succeed
@@ -207,7 +207,9 @@ def appended(vol: volgraph.VolumeSync) -> None:
         assert caught.value.errno == errno.EIO
 
 
-CUT_OFF: dict[str, tuple[Callable[[volgraph.VolumeSync], object], Callable[[volgraph.VolumeSync], object]]] = {
+INTERRUPTED_CALLS: dict[
+    str, tuple[Callable[[volgraph.VolumeSync], object], Callable[[volgraph.VolumeSync], object]]
+] = {
     "create": (lambda vol: vol.write_bytes("/new", b"new"), lambda vol: vol.read_bytes("/new") == b"new"),
     "mkdir": (lambda vol: vol.mkdir("/new"), lambda vol: vol.listdir("/new") == []),
     "symlink": (lambda vol: vol.symlink("hello", "/new"), lambda vol: vol.readlink("/new") == "hello"),
@@ -219,32 +221,30 @@ CUT_OFF: dict[str, tuple[Callable[[volgraph.VolumeSync], object], Callable[[volg
 }
 
 
-@pytest.mark.parametrize("fop", CUT_OFF)
-def test_a_call_whose_answer_was_lost_takes_effect_once(spec: str, fop: str) -> None:
-    """The owner carries it out, and dies before it answers. Only appended bytes are left to the program to judge."""
-    change, is_right = CUT_OFF[fop]
-    with following(spec, "volgraph.VolumeSync.write_bytes = lambda *ignored: None") as second:
-        first = Program(spec, DIES_AFTER.format(fop=fop))
+@pytest.mark.parametrize("fop", INTERRUPTED_CALLS)
+def test_call_with_lost_reply_takes_effect_once(spec: str, fop: str) -> None:
+    """The owner applies the call and dies before replying. Only an append reports an unknown outcome."""
+    change, took_effect = INTERRUPTED_CALLS[fop]
+    with next_owner(spec, "volgraph.VolumeSync.write_bytes = lambda *ignored: None") as second:
+        first = Program(spec, DIES_BEFORE_REPLY.format(fop=fop))
         first.tell("vol.setxattr('/hello', 'user.x', b'')")
         with volgraph.open_sync(spec) as vol:
             second.after(first)
             change(vol)
             assert first.process.wait() == 9
-            assert is_right(vol)
+            assert took_effect(vol)
             assert vol.heal().clean
         first.leave()
 
 
-def swap_in_the_stale_disk(folder: Path) -> None:
-    (folder / "a").rename(folder / "a.away")
-    (folder / "b.away").rename(folder / "b")
+def swap_in_the_stale_disk(directory: Path) -> None:
+    (directory / "a").rename(directory / "a.away")
+    (directory / "b.away").rename(directory / "b")
 
 
-@pytest.mark.parametrize("way_out", ["the newer disk returns", "it is forgotten"])
+@pytest.mark.parametrize("remedy", ["the newer disk returns", "it is forgotten"])
 @pytest.mark.parametrize("killed", [True, False])
-def test_volgraph_keep_learns_from_the_clients_which_replica_is_stale(
-    spec: str, tmp_path: Path, killed: bool, way_out: str
-) -> None:
+def test_volgraph_keep_learns_stale_replica_from_clients(spec: str, tmp_path: Path, killed: bool, remedy: str) -> None:
     Path(spec).write_text(Path(spec).read_text().replace("posix", "posix\n  option health-check-interval 0.2"))
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/f", b"old")
@@ -260,18 +260,16 @@ def test_volgraph_keep_learns_from_the_clients_which_replica_is_stale(
             # The next owner may have opened a before the swap. It serves that brick until its next health check.
             wait_until(lambda: vol.read_bytes("/f") != b"new", "a is found missing")
         assert caught.value.errno == errno.ENOTCONN
-        if way_out == "it is forgotten":
+        if remedy == "it is forgotten":
             assert command("forget", "--anyway", spec, "a").returncode == 0
         else:
             (tmp_path / "a.away").rename(tmp_path / "a")
         wait_until(lambda: vol.graph.top.state is State.UP, "the volume is up")
-        assert vol.read_bytes("/f") == (b"old" if way_out == "it is forgotten" else b"new")
+        assert vol.read_bytes("/f") == (b"old" if remedy == "it is forgotten" else b"new")
 
 
-def test_a_client_warns_if_the_next_owner_lacks_a_replica(
-    spec: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    with following(spec) as second, program(spec) as first, volgraph.open_sync(spec) as vol:
+def test_client_warns_when_successor_lacks_replica(spec: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with next_owner(spec) as second, program(spec) as first, volgraph.open_sync(spec) as vol:
         first.end()
         (tmp_path / "a").rename(tmp_path / "a.away")
         second.after(first)

@@ -1,4 +1,4 @@
-"""A second program works through the translators of the first. So both must have made them alike."""
+"""A second process uses the translators of the first, so both must have configured them identically."""
 
 import errno
 import importlib.util
@@ -23,7 +23,7 @@ class Shifted(Translator):
         self.shift, self.token = shift, id(self)
 
 
-class HandsOn(Shifted):
+class ForwardsArguments(Shifted):
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
 
@@ -40,8 +40,8 @@ def node(kind, *args, **kwargs):
     return kind("mine", [Memory("disk")], *args, **kwargs)
 
 
-def compared(here, there):
-    return difference(described(here), json.loads(json.dumps(described(there))))
+def compared(local, remote):
+    return difference(described(local), json.loads(json.dumps(described(remote))))
 
 
 def adding(number):
@@ -52,7 +52,7 @@ def adding(number):
     ("kind", "name", "one", "other"),
     [
         (Shifted, "shift", 0, 7),
-        (HandsOn, "shift", 0, 7),
+        (ForwardsArguments, "shift", 0, 7),
         (Shifted, "shift", SimpleNamespace(key=b"one"), SimpleNamespace(key=b"two")),
         (Shifted, "shift", adding(1), adding(2)),
         (Shifted, "shift", str.upper, str.lower),
@@ -61,26 +61,26 @@ def adding(number):
         (Cipher, "password", "secret-one", "secret-two"),
     ],
 )
-def test_a_setting_that_differs_is_named_and_not_shown(kind, name, one, other):
-    here, there = node(kind, **{name: one}), node(kind, **{name: other})
-    assert compared(here, there) == f"mine has a different value of {name} in that spec"
-    assert "secret" not in json.dumps(described(there))
+def test_differing_setting_is_named_without_its_value(kind, name, one, other):
+    local, remote = node(kind, **{name: one}), node(kind, **{name: other})
+    assert compared(local, remote) == f"mine has a different value of {name} in that spec"
+    assert "secret" not in json.dumps(described(remote))
 
 
-def test_the_same_settings_may_be_written_in_other_ways():
+def test_equivalent_settings_compare_equal():
     assert not compared(node(Shifted), node(Shifted, shift=0))
     assert not compared(node(Shifted, 7), node(Shifted, shift=7))
-    assert not compared(node(HandsOn), HandsOn(name="mine", children=(Memory("disk"),)))
+    assert not compared(node(ForwardsArguments), ForwardsArguments(name="mine", children=(Memory("disk"),)))
     assert not compared(node(Cipher, block="1KB"), node(Cipher))
     assert not compared(node(Shifted, {"a": 1, "b": {2, 3}}), node(Shifted, {"b": {3, 2}, "a": 1}))
     assert not compared(*(node(Shifted, SimpleNamespace(lock=threading.Lock(), add=adding(1))) for _ in range(2)))
 
 
-def on_disk(folder, shift):
-    return Shifted("mine", [Posix("a", directory=str(folder))], shift)
+def on_disk(directory, shift):
+    return Shifted("mine", [Posix("a", directory=str(directory))], shift)
 
 
-def test_a_second_volume_of_one_program_is_shared_only_with_the_same_settings(tmp_path, caplog):
+def test_second_open_in_process_requires_same_settings(tmp_path, caplog):
     seen = []
     with volgraph.open_sync(on_disk(tmp_path, seen)):
         seen.append("what the translator has noted since")
@@ -93,13 +93,13 @@ def test_a_second_volume_of_one_program_is_shared_only_with_the_same_settings(tm
     assert not caplog.messages
 
 
-class Closed:
+class Unpicklable:
     def __reduce_ex__(self, protocol):
         raise TypeError("it keeps its key")
 
 
-def test_a_setting_that_cannot_be_compared_is_warned_of(tmp_path, caplog):
-    with volgraph.open_sync(on_disk(tmp_path, Closed())), volgraph.open_sync(on_disk(tmp_path, Closed())):
+def test_incomparable_setting_logs_warning(tmp_path, caplog):
+    with volgraph.open_sync(on_disk(tmp_path, Unpicklable())), volgraph.open_sync(on_disk(tmp_path, Unpicklable())):
         assert "keeps its own shift" in caplog.text
 
 
@@ -125,7 +125,7 @@ class Mine(Base):
     ("old", "new", "same"),
     [("* 4", "* 44", False), ("= 1", "= 11", False), ("= 3", "= 33", False), ("= 2", "= 22\n\n", True)],
 )
-def test_a_plugin_that_is_edited_is_not_the_one_that_runs(tmp_path, monkeypatch, old, new, same):
+def test_plugin_edit_is_detected_only_in_code_it_uses(tmp_path, monkeypatch, old, new, same):
     def imported(source):
         (tmp_path / "edited.py").write_text(source)
         spec = importlib.util.spec_from_file_location("edited", tmp_path / "edited.py")

@@ -1,4 +1,4 @@
-"""Questions to the program that has the disks, and its answers."""
+"""Control socket requests to the owner of the bricks, and its replies."""
 
 import errno
 import json
@@ -30,14 +30,14 @@ SMALL_PARTS = "from volgraph.sharing import server; server.PART_BYTES = 7"
 @pytest.fixture
 def spec(tmp_path: Path) -> str:
     spec = write_mirror_spec(tmp_path)
-    silent = "  option self-heal-daemon off\n  subvolumes"  # so that there is something to heal
-    (tmp_path / "mirror.vol").write_text(SPEC.replace("  subvolumes", silent))
+    no_healer = "  option self-heal-daemon off\n  subvolumes"  # so that there is something to heal
+    (tmp_path / "mirror.vol").write_text(SPEC.replace("  subvolumes", no_healer))
     return spec
 
 
 @pytest.fixture
 def owner(spec: str, tmp_path: Path) -> Iterator[Program]:
-    """It has missed three files on `b`, and answers in small parts."""
+    """An owner whose replica `b` has missed three files, and which replies in small parts."""
     with program(spec):
         pass
     os.rename(tmp_path / "b", tmp_path / "away")
@@ -49,7 +49,7 @@ def owner(spec: str, tmp_path: Path) -> Iterator[Program]:
         yield started
 
 
-def test_the_steps_of_a_heal_are_told(spec: str, owner: Program) -> None:
+def test_owner_streams_heal_progress_to_client(spec: str, owner: Program) -> None:
     steps: list[HealReport] = []
     with volgraph.open_sync(spec) as vol:
         assert {str(item.path) for item in vol.pending().pending} >= {"/0", "/1", "/2"}
@@ -60,17 +60,17 @@ def test_the_steps_of_a_heal_are_told(spec: str, owner: Program) -> None:
     assert sum(len(step.healed) for step in steps) == len(report.healed)
 
 
-def test_an_error_of_the_progress_function_ends_the_heal(spec: str, owner: Program) -> None:
-    def enough(report: HealReport) -> None:
+def test_progress_callback_error_aborts_heal(spec: str, owner: Program) -> None:
+    def failing_callback(report: HealReport) -> None:
         raise ZeroDivisionError
 
     with volgraph.open_sync(spec) as vol:
         with pytest.raises(ZeroDivisionError):
-            vol.heal(progress=enough)
+            vol.heal(progress=failing_callback)
         assert vol.heal().clean
 
 
-def test_the_errors_of_the_owner_are_those_of_the_call(spec: str, owner: Program) -> None:
+def test_owner_errors_propagate_to_client(spec: str, owner: Program) -> None:
     with volgraph.open_sync(spec) as vol:
         with pytest.raises(OSError, match="source=") as caught:
             vol.heal(resolve="wrong")
@@ -82,19 +82,19 @@ def test_the_errors_of_the_owner_are_those_of_the_call(spec: str, owner: Program
         assert ["a, b" in remedy.purpose for remedy in remedies_of(caught.value)] == [True]
 
 
-def test_what_makes_no_sense_is_refused_and_harms_nothing(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_owner_survives_malformed_control_requests(spec: str, owner: Program, tmp_path: Path) -> None:
     path = os.path.relpath(tmp_path / "a/.glusterfs/volgraph.sock")
-    for question in (b"", b"[]", b'{"question": "?"}', b'{"question": "heal", "arguments": {"x": 1}}', b"[" * 10000):
+    for request in (b"", b"[]", b'{"question": "?"}', b'{"question": "heal", "arguments": {"x": 1}}', b"[" * 10000):
         words = struct.pack(">IIIIIIIIII", 5, 0, 2, 0x766F6C67, 1, 1, 0, 0, 0, 0)
-        with socket.socket(socket.AF_UNIX) as door:
-            door.connect(path)
-            door.sendall(struct.pack(">I", 1 << 31 | len(words) + len(question)) + words + question)
-            door.settimeout(HANG_SECONDS)
-            assert door.recv(1 << 16), question
+        with socket.socket(socket.AF_UNIX) as control:
+            control.connect(path)
+            control.sendall(struct.pack(">I", 1 << 31 | len(words) + len(request)) + words + request)
+            control.settimeout(HANG_SECONDS)
+            assert control.recv(1 << 16), request
     assert owner.tell("vol.listdir('/')") == "['0', '1', '2', 'hello']"
 
 
-def test_a_report_is_the_same_after_its_way() -> None:
+def test_heal_report_round_trips_through_json() -> None:
     conflict = Conflict("they differ", (Version("a", 1, 2), Version("b", 3, 4, "directory")), b"\xff", metadata=True)
     item = HealItem(Gfid(bytes(range(16))), ("a",), ("b",), "why", b"/\xff", (conflict,), (NameChange("b", b"\xff/x"),))
     item.code, item.errors, item.damaged = HealCode.DAMAGED, (("b", errno.EIO),), ("b",)
@@ -103,21 +103,21 @@ def test_a_report_is_the_same_after_its_way() -> None:
     assert report_from_json(json.loads(json.dumps(report_as_json(report)))) == report
 
 
-@pytest.mark.parametrize("told", [None, {}, [], [[], [], []], [[1], [], [], []], [[["x"] * 6], [], [], []]])
-def test_an_answer_that_makes_no_sense_is_an_error(told: object) -> None:
+@pytest.mark.parametrize("reply", [None, {}, [], [[], [], []], [[1], [], [], []], [[["x"] * 6], [], [], []]])
+def test_malformed_heal_report_raises_eproto(reply: object) -> None:
     with pytest.raises(OSError, match="malformed") as caught:
-        report_from_json(told)
+        report_from_json(reply)
     assert caught.value.errno == errno.EPROTO
 
 
 @pytest.mark.parametrize("version", [["a", "large", 1], ["a", 1, None], ["a", 1.5, 1], ["a"]])
-def test_a_malformed_version_of_a_conflict_is_an_error(version: list) -> None:
+def test_malformed_conflict_version_raises_eproto(version: list) -> None:
     with pytest.raises(OSError) as caught:
         report_from_json([[], [], [["00" * 16, [], [], "", "/f", [["", "", [version]]]]], []])
     assert caught.value.errno == errno.EPROTO
 
 
-def test_the_remedies_of_a_pool_travel_as_data_and_as_text_to_a_released_client() -> None:
+def test_pool_remedies_encode_as_data_or_text_by_version() -> None:
     remedies = (Remedy("if b is lost", ("volgraph", "forget", "{spec}", "b")),)
     findings = [Finding("failed", b"/", note="not checked", remedies=remedies)]
     moved = MigrationReport(left=[Unmoved(b"/", "stale", remedies)])
@@ -132,6 +132,6 @@ def test_the_remedies_of_a_pool_travel_as_data_and_as_text_to_a_released_client(
 
 
 @pytest.mark.parametrize(("line", "stopped"), [(b"", False), (b"7 (a) T) S 1", False), (b"7 (a) T 1", True)])
-def test_an_owner_counts_as_stopped_only_if_proc_reports_that_state(line: bytes, stopped: bool) -> None:
+def test_stopped_owner_is_detected_from_proc_state_field(line: bytes, stopped: bool) -> None:
     with mock.patch.object(bricks, "open", mock.mock_open(read_data=line), create=True):
         assert bricks.is_stopped(7) is stopped

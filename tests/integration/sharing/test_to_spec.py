@@ -108,7 +108,7 @@ def test_every_example_spec_round_trips(path):
     assert all(volume.type == spec.volumes[name].type for name, volume in to_spec(top).volumes.items())
 
 
-def test_family_members_may_be_text_or_lists():
+def test_option_family_accepts_text_or_list_values():
     server = Server("server", [Memory("a"), Memory("b")], auth={"a": "127.*, ::1", "b": ["127.*"]})
 
     assert volgraph.link(to_spec(server)).top.auth == {"a": ("127.*", "::1"), "b": ("127.*",)}
@@ -171,7 +171,7 @@ def test_inexpressible_stack_is_refused_without_showing_values(cause):
 
 
 @pytest.mark.parametrize("name", ["saved.vol", "saved.yaml"])
-def test_save_replaces_the_target_of_a_symlink_with_a_private_file(tmp_path, name):
+def test_save_replaces_symlink_target_with_private_file(tmp_path, name):
     spec, old = to_spec(Posix("a", directory="/srv/\udcff")), tmp_path / "old"
     old.write_text("old")
     old.chmod(0o644)

@@ -1,4 +1,4 @@
-"""Two programs, one local mirror: the second works through the first."""
+"""Two processes share one local mirror: the second attaches to the first, which owns the bricks."""
 
 import errno
 import os
@@ -40,7 +40,7 @@ def owner(spec: str) -> Iterator[Program]:
         yield started
 
 
-def test_the_state_is_that_of_the_disks_whichever_program_has_them(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_attached_client_reports_current_brick_state(spec: str, owner: Program, tmp_path: Path) -> None:
     with volgraph.open_sync(spec) as vol:
         assert [(copy.name, copy.state) for copy in vol.status().children] == [("a", "up"), ("b", "up")]
         os.rename(tmp_path / "b", tmp_path / "away")
@@ -50,7 +50,7 @@ def test_the_state_is_that_of_the_disks_whichever_program_has_them(spec: str, ow
         assert (health.verdict, findings(health)) == ("degraded", [("offline", "b")])
 
 
-def test_both_see_at_once_what_the_other_writes(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_owner_and_client_see_each_others_writes_immediately(spec: str, owner: Program, tmp_path: Path) -> None:
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/mine", b"mine")
 
@@ -67,7 +67,7 @@ def test_both_see_at_once_what_the_other_writes(spec: str, owner: Program, tmp_p
 
 @pytest.mark.anyio
 @pytest.mark.both_loops
-async def test_every_loop_can_attach(spec: str, owner: Program, anyio_backend: str) -> None:
+async def test_client_attaches_from_any_event_loop(spec: str, owner: Program, anyio_backend: str) -> None:
     async with volgraph.open(spec) as vol:
         assert await vol.read_bytes("/hello") == b"hello"
     vol = await volgraph.connect(spec)
@@ -76,8 +76,8 @@ async def test_every_loop_can_attach(spec: str, owner: Program, anyio_backend: s
 
 
 @pytest.mark.parametrize("library", ["asyncio", "trio"])
-def test_every_loop_lets_others_in(spec: str, library: str) -> None:
-    """Also one that the program has started itself, without anyio."""
+def test_owner_accepts_clients_on_any_event_loop(spec: str, library: str) -> None:
+    """The owner starts its loop directly, without anyio."""
     main = "main()" if library == "asyncio" else "main"
     line = [sys.executable, "-c", COROUTINES.format(library=library, main=main), spec]
     with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as owner:
@@ -96,7 +96,9 @@ def test_every_loop_lets_others_in(spec: str, library: str) -> None:
 
 
 @pytest.mark.parametrize("library", ["asyncio", "uvloop"])
-def test_a_door_is_removed_by_its_own_path(spec: str, library: str, tmp_path: Path, caplog: Any) -> None:
+def test_control_socket_is_removed_cleanly_despite_fd_reuse(
+    spec: str, library: str, tmp_path: Path, caplog: Any
+) -> None:
     """From Python 3.13 on, event loops remove sockets themselves. The path that this one was bound to goes through a
     descriptor, whose number belongs to another file by then."""
 
@@ -114,7 +116,7 @@ def test_a_door_is_removed_by_its_own_path(spec: str, library: str, tmp_path: Pa
     assert not list(tmp_path.glob("*/.glusterfs/volgraph.sock"))
 
 
-def test_the_lock_of_one_is_in_the_way_of_the_other(spec: str, owner: Program) -> None:
+def test_file_lock_of_owner_excludes_client(spec: str, owner: Program) -> None:
     owner.tell('exec(\'held = vol.open("/hello", "r+b").lock(); held.__enter__()\', globals())')
     with volgraph.open_sync(spec) as vol, vol.open("/hello", "r+b") as file:
         with pytest.raises(BlockingIOError), file.lock(wait=False):
@@ -124,7 +126,7 @@ def test_the_lock_of_one_is_in_the_way_of_the_other(spec: str, owner: Program) -
             pass
 
 
-def test_commands_work_beside_a_program(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_commands_work_while_another_process_owns_bricks(spec: str, owner: Program, tmp_path: Path) -> None:
     (tmp_path / "new").write_bytes(b"new")
 
     assert command("cp", str(tmp_path / "new"), f"{spec}:/").returncode == 0
@@ -136,18 +138,16 @@ def test_commands_work_beside_a_program(spec: str, owner: Program, tmp_path: Pat
     assert command("df", spec).returncode == 0
 
 
-def test_a_command_that_works_without_a_copy_says_so_beside_a_program(
-    spec: str, owner: Program, tmp_path: Path
-) -> None:
+def test_attached_command_warns_about_offline_replica(spec: str, owner: Program, tmp_path: Path) -> None:
     (tmp_path / "b").rename(tmp_path / "away")
-    told = command_process("cat", f"{spec}:/hello")
-    assert told.stdout == "hello"
-    assert told.stderr.startswith("mirror works without b: ")
-    assert told.stderr.count("\n") - told.stderr.count("\nhint: ") == 1
+    result = command_process("cat", f"{spec}:/hello")
+    assert result.stdout == "hello"
+    assert result.stderr.startswith("mirror works without b: ")
+    assert result.stderr.count("\n") - result.stderr.count("\nhint: ") == 1
 
 
-def test_a_door_that_opens_late_is_waited_for(spec: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Disks that may hang are locked only when they are opened, and then their owner may not let anybody in yet."""
+def test_client_waits_for_late_control_socket(spec: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Bricks that may hang are locked only when opened, at which point their owner may not be listening yet."""
     (tmp_path / "mirror.vol").write_text(
         SPEC.replace("  option directory", "  option io-mode worker\n  option directory")
     )
@@ -163,24 +163,22 @@ def test_a_door_that_opens_late_is_waited_for(spec: str, tmp_path: Path, monkeyp
         assert len(tries) > 2
 
 
-def test_a_mirror_whose_disks_may_hang_or_take_no_sockets_is_shared(spec: str, tmp_path: Path) -> None:
+def test_worker_mode_mirror_is_shared_through_fallback_socket(spec: str, tmp_path: Path) -> None:
     (tmp_path / "mirror.vol").write_text(
         SPEC.replace("  option directory", "  option io-mode worker\n  option directory")
     )
-    doors = Path(folder_of(os.geteuid()))
+    socket_directory = Path(folder_of(os.geteuid()))
     with program(spec):
         assert not list(tmp_path.glob("*/.glusterfs/*.sock"))
         with volgraph.open_sync(spec) as vol:
             assert vol.read_bytes("/hello") == b"hello"
         mine = {Path(address.fallback_socket_path(str(tmp_path / name), os.geteuid())) for name in "ab"}
-        assert mine <= set(doors.iterdir())
-    assert not mine & set(doors.iterdir())
+        assert mine <= set(socket_directory.iterdir())
+    assert not mine & set(socket_directory.iterdir())
 
 
-def test_a_disk_that_may_hang_is_not_touched_when_volumes_are_compared(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The answer comes from the event loop of the owner: a call that hangs there would stop its program."""
+def test_describing_brick_that_may_hang_does_not_stat_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This runs on the owner's event loop, where a hanging call would stop the whole process."""
 
     def hangs(*ignored: object) -> None:
         raise AssertionError("this would hang")
@@ -192,14 +190,14 @@ def test_a_disk_that_may_hang_is_not_touched_when_volumes_are_compared(
     assert described(brick)[0]["folder"] == [str(tmp_path), 0, 0]
 
 
-def test_a_volume_tells_the_state_of_its_owner(spec: str, owner: Program) -> None:
+def test_attached_status_shows_graph_of_owner(spec: str, owner: Program) -> None:
     with volgraph.open_sync(spec) as vol:
         assert vol.status().state == "up"
         assert [child.name for child in vol.probe().children] == ["a", "b"]
         assert vol.status().children[0].type == "storage/posix"
 
 
-def test_the_owner_heals_for_others(spec: str, tmp_path: Path) -> None:
+def test_owner_runs_heal_commands_for_clients(spec: str, tmp_path: Path) -> None:
     with program(spec):
         pass
     os.rename(tmp_path / "b", tmp_path / "away")
@@ -221,10 +219,10 @@ def test_the_owner_heals_for_others(spec: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("replaced", [False, True])
-def test_a_disk_that_was_just_taken_away_is_missed_at_once(
+def test_removed_disk_is_detected_immediately_on_attach(
     spec: str, owner: Program, tmp_path: Path, replaced: bool
 ) -> None:
-    """The owner has the old folder open, and would use it until its next health check."""
+    """The owner has the old directory open, and would otherwise use it until its next health check."""
     (tmp_path / "b").rename(tmp_path / "away")
     if replaced:
         (tmp_path / "b").mkdir()
@@ -236,8 +234,8 @@ def test_a_disk_that_was_just_taken_away_is_missed_at_once(
     assert not (tmp_path / "away/new").exists()
 
 
-def test_a_new_disk_is_filled_beside_a_program(spec: str, owner: Program, tmp_path: Path) -> None:
-    """It fills the folder that stands there now, and not the old one, which the owner has open."""
+def test_accept_resyncs_new_disk_through_running_owner(spec: str, owner: Program, tmp_path: Path) -> None:
+    """It must fill the directory now at that path, not the old one that the owner has open."""
     (tmp_path / "b").rename(tmp_path / "away")
     (tmp_path / "b").mkdir()
     filled = command("accept", spec, "b")
@@ -246,7 +244,7 @@ def test_a_new_disk_is_filled_beside_a_program(spec: str, owner: Program, tmp_pa
     assert command("status", spec).stdout.startswith("healthy")
 
 
-def test_no_program_removes_the_versions_of_a_conflict(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_attached_client_cannot_remove_conflicting_versions(spec: str, owner: Program, tmp_path: Path) -> None:
     (tmp_path / "a/x").write_text("edited on a")
     (tmp_path / "b/x").write_text("by hand")
     with volgraph.open_sync(spec) as vol:
@@ -260,7 +258,7 @@ def test_no_program_removes_the_versions_of_a_conflict(spec: str, owner: Program
     assert (tmp_path / "b/x").read_text() == "by hand"
 
 
-def test_another_spec_is_refused_and_told_what_differs(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_different_spec_is_refused_with_the_difference(spec: str, owner: Program, tmp_path: Path) -> None:
     other = tmp_path / "other.vol"
     for old, new, difference in (
         ("volume mirror", "volume m", "top volume is mirror in that spec, but m in"),
@@ -274,8 +272,8 @@ def test_another_spec_is_refused_and_told_what_differs(spec: str, owner: Program
         assert f"is in use by pid {owner.pid} (" in str(caught.value)
 
 
-def test_one_copy_can_be_read_beside_the_mirror(spec: str, owner: Program, tmp_path: Path) -> None:
-    """That is how a person looks at the versions of a conflict."""
+def test_single_replica_opens_read_only_while_mirror_is_owned(spec: str, owner: Program, tmp_path: Path) -> None:
+    """This is how the operator inspects the versions of a conflict."""
     (tmp_path / "b/hello").write_bytes(b"by hand")
 
     assert command("cp", "--copy", "b", f"{spec}:/hello", str(tmp_path / "of-b")).returncode == 0
@@ -287,8 +285,8 @@ def test_one_copy_can_be_read_beside_the_mirror(spec: str, owner: Program, tmp_p
         assert caught.value.errno == errno.EROFS
 
 
-def test_a_change_to_one_copy_is_told_who_has_the_mirror(spec: str, owner: Program, tmp_path: Path) -> None:
-    """Also if the spec has only this copy, so that the person does not think of the mirror."""
+def test_refused_write_to_single_replica_names_mirror_owner(spec: str, owner: Program, tmp_path: Path) -> None:
+    """The spec may contain only that replica, so the user may not know about the mirror."""
     part = tmp_path / "a.vol"
     part.write_text(SPEC[: SPEC.index("end-volume")] + "end-volume\n")
     why = f"(a is a part of mirror, which pid {owner.pid} has open: write to mirror, with its own spec)"
@@ -302,16 +300,16 @@ def test_a_change_to_one_copy_is_told_who_has_the_mirror(spec: str, owner: Progr
         whole.unlink("/hello")
 
 
-def test_nothing_is_copied_into_a_brick(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_cp_refuses_destination_inside_brick(spec: str, owner: Program, tmp_path: Path) -> None:
     into = command("cp", f"{spec}:/hello", str(tmp_path / "a/again"))
     assert "brick" in into.stderr
     assert not (tmp_path / "a/again").exists()
 
 
-def test_the_second_program_touches_no_brick(tmp_path: Path) -> None:
-    """It finds out by the locks alone, though a brick that is free stands before the one that is taken.
+def test_refused_process_leaves_unowned_brick_untouched(tmp_path: Path) -> None:
+    """The locks alone reveal the owner, although the unowned brick comes first in the spec.
 
-    The owner loads what serves others only now. On a busy machine that may take longer than `open` waits by itself.
+    The owner imports its server on demand, which on a busy machine may outlast the default wait of `open`.
     """
     spec = write_mirror_spec(tmp_path)
     with program(spec):
@@ -325,19 +323,19 @@ def test_the_second_program_touches_no_brick(tmp_path: Path) -> None:
         assert (tmp_path / "a/.glusterfs/volgraph.owner").read_bytes() == record
 
 
-def test_what_a_killed_owner_leaves_is_no_hindrance(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_stale_socket_of_killed_owner_does_not_block_open(spec: str, owner: Program, tmp_path: Path) -> None:
     owner.kill()
-    door = tmp_path / "a/.glusterfs/volgraph.sock"
-    assert stat.S_ISSOCK(door.stat().st_mode)
+    socket_path = tmp_path / "a/.glusterfs/volgraph.sock"
+    assert stat.S_ISSOCK(socket_path.stat().st_mode)
 
     with volgraph.open_sync(spec) as vol:
         assert vol.read_bytes("/hello") == b"hello"
         assert command_process("cat", f"{spec}:/hello").stdout == "hello"
-    assert not door.exists()
+    assert not socket_path.exists()
 
 
 @contextmanager
-def stopped(owner: Program, folder: Path) -> Iterator[str]:
+def stopped(owner: Program, directory: Path) -> Iterator[str]:
     os.kill(owner.pid, signal.SIGSTOP)
     try:
         yield f"it is suspended; to resume it, run: kill -CONT {owner.pid}"
@@ -346,9 +344,9 @@ def stopped(owner: Program, folder: Path) -> Iterator[str]:
 
 
 @contextmanager
-def busy(owner: Program, folder: Path) -> Iterator[str]:
-    """As a notebook that computes in its event loop."""
-    began, done = folder / "began", folder / "done"
+def busy(owner: Program, directory: Path) -> Iterator[str]:
+    """Block the owner's event loop, as a computation in a notebook does."""
+    began, done = directory / "began", directory / "done"
     computing = threading.Thread(target=owner.tell, args=[f"vol._wait(compute, {str(began)!r}, {str(done)!r})"])
     computing.start()
     wait_until(began.exists)
@@ -369,14 +367,14 @@ async def compute(began, done):
 
 
 @pytest.mark.parametrize("silent", [stopped, busy])
-def test_an_owner_that_does_not_answer_is_named_with_what_helps(
+def test_unresponsive_owner_is_reported_with_pid_and_hint(
     spec: str,
     tmp_path: Path,
     silent: Callable[[Program, Path], AbstractContextManager[str]],
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def come_in_late() -> None:
+    async def attach_briefly() -> None:
         async with volgraph.open(spec, wait=0.5):
             pass
 
@@ -385,13 +383,13 @@ def test_an_owner_that_does_not_answer_is_named_with_what_helps(
         with silent(owner, tmp_path) as why:
             listed = threads.submit(vol.listdir, "/")
             with pytest.raises(OSError, match=f"pid {owner.pid} .*\nhint: {why}"):
-                anyio.run(come_in_late)
+                anyio.run(attach_briefly)
             (message,) = wait_until(lambda: caplog.messages, "the warning")
             assert message.startswith(f"mirror waits for pid {owner.pid}, which owns the bricks: {why}")
         assert listed.result() == ["hello"]
 
 
-def test_the_state_of_a_volume_that_is_down_is_told(tmp_path: Path) -> None:
+def test_commands_report_down_volume_through_its_owner(tmp_path: Path) -> None:
     spec = write_mirror_spec(tmp_path)
     (tmp_path / "mirror.vol").write_text(
         SPEC.replace("  subvolumes", "  option quorum-type fixed\n  option quorum-count 2\n  subvolumes")
@@ -410,12 +408,12 @@ def test_the_state_of_a_volume_that_is_down_is_told(tmp_path: Path) -> None:
         assert "mirror is down" in fact
         assert hint == f"hint: mount the disk at {tmp_path}/b"
         os.rename(tmp_path / "away", tmp_path / "b")
-        told = command("ls", spec)
-        assert told.returncode == 0 or "is reopening its disks: try again in a few seconds" in told.stderr
+        result = command("ls", spec)
+        assert result.returncode == 0 or "is reopening its disks: try again in a few seconds" in result.stderr
 
 
-def test_commands_that_start_together_wait_for_each_other(spec: str) -> None:
-    """None of them lets others in, as it ends at once."""
+def test_concurrent_short_commands_wait_for_each_other(spec: str) -> None:
+    """Each exits too soon to serve the others."""
     line = [sys.executable, "-m", "volgraph", "mkdir"]
     started = [subprocess.Popen([*line, f"{spec}:/{number}"], stderr=subprocess.PIPE) for number in range(4)]
     for each in started:
@@ -424,7 +422,7 @@ def test_commands_that_start_together_wait_for_each_other(spec: str) -> None:
     assert command("ls", spec).stdout == "0\n1\n2\n3\n"
 
 
-def test_a_command_that_takes_long_lets_others_in(spec: str) -> None:
+def test_long_running_command_accepts_clients(spec: str) -> None:
     with subprocess.Popen([sys.executable, "-c", LONG, spec], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as long:
         assert long.stdout is not None
         assert long.stdout.readline() == b"at work\n"
@@ -432,7 +430,7 @@ def test_a_command_that_takes_long_lets_others_in(spec: str) -> None:
         assert long.poll() is None
 
 
-def test_an_owner_of_an_earlier_version_is_named_at_once(spec: str, owner: Program, tmp_path: Path) -> None:
+def test_owner_without_control_socket_is_reported_with_hint(spec: str, owner: Program, tmp_path: Path) -> None:
     for name in "ab":
         record = tmp_path / name / ".glusterfs/volgraph.owner"
         lines = record.read_text().splitlines(keepends=True)
@@ -442,7 +440,7 @@ def test_an_owner_of_an_earlier_version_is_named_at_once(spec: str, owner: Progr
     assert f"pid {owner.pid} (" in str(caught.value)
 
 
-def test_a_folder_with_a_long_path_has_a_door(tmp_path: Path) -> None:
+def test_brick_with_long_path_can_be_shared(tmp_path: Path) -> None:
     """The path of a socket has 107 bytes at most."""
     spec = write_mirror_spec(tmp_path / ("long" * 30))
     with program(spec), volgraph.open_sync(spec) as vol:
@@ -485,8 +483,8 @@ anyio.run(main)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only the bricks of root have files of several users")
-def test_a_program_has_the_rights_that_the_kernel_tells(spec: str) -> None:
-    """This process says that it is root. The owner is made to believe that the kernel says otherwise."""
+def test_owner_enforces_peer_credentials_from_kernel(spec: str) -> None:
+    """The client claims to be root, while the owner is patched to get another uid from the kernel."""
     with program(spec, STRANGER) as owner:
         owner.tell("vol.chmod('/', 0o777)")
         owner.tell("vol.chmod('/hello', 0o600)")
@@ -506,7 +504,7 @@ end-volume
 """
 
 
-def test_a_served_mirror_is_used_beside_its_server(spec: str, tmp_path: Path) -> None:
+def test_served_mirror_is_usable_locally_while_server_runs(spec: str, tmp_path: Path) -> None:
     """With the spec of the server, and with one that has the mirror alone."""
     served = tmp_path / "served.vol"
     served.write_text(SPEC + SERVER)

@@ -11,7 +11,7 @@ from tests.support.waiting import HANG_SECONDS
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-async def test_a_blocking_call_does_not_wait_for_the_event_loop_that_it_blocks(tmp_path):
+async def test_blocking_call_from_coroutine_does_not_deadlock_on_eager_lock(tmp_path):
     with our_server(tmp_path) as server:
         far = {"remote-host": "127.0.0.1", "remote-port": server.port, "remote-subvolume": "brick"}
         spec = tmp_path / "mirror.vol"

@@ -51,7 +51,7 @@ def test_csv_and_json_write_text_and_read_it_back(vol: VolumeSync) -> None:
 
 
 @pytest.mark.parametrize("buffering", [0, -1, 100])
-def test_archives_are_written_added_to_and_read(vol: VolumeSync, buffering: int) -> None:
+def test_zip_and_tar_archives_round_trip(vol: VolumeSync, buffering: int) -> None:
     data = os.urandom(3 * BUFFER_BYTES // 2)
     with vol.open("/a.zip", "w+", buffering=buffering) as file:
         with zipfile.ZipFile(file, "w") as archive:
@@ -70,7 +70,7 @@ def test_archives_are_written_added_to_and_read(vol: VolumeSync, buffering: int)
         assert found.read() == data
 
 
-def test_the_wrappers_of_io_take_a_file_as_it_is(vol: VolumeSync) -> None:
+def test_io_wrappers_accept_volume_files(vol: VolumeSync) -> None:
     with io.TextIOWrapper(io.BufferedWriter(vol.open("/f", "wb")), encoding="utf-8") as text:
         text.write("ä\n" * 3)
     with io.TextIOWrapper(io.BufferedReader(vol.open("/f")), encoding="utf-8") as text:
@@ -82,32 +82,39 @@ def test_the_wrappers_of_io_take_a_file_as_it_is(vol: VolumeSync) -> None:
 
 @pytest.mark.parametrize("mode", ["rb", "r+b", "wb", "w+b", "xb", "x+b", "ab", "a+b"])
 @pytest.mark.parametrize("buffering", [0, -1])
-def test_a_file_says_and_does_what_one_of_python_does(
+def test_file_behaves_like_builtin_file_in_every_mode(
     vol: VolumeSync, tmp_path: Path, mode: str, buffering: int
 ) -> None:
     if "x" not in mode:
         vol.write_bytes("/f", b"one\ntwo\nthree")
         (tmp_path / "f").write_bytes(b"one\ntwo\nthree")
 
-    def used(file: io.IOBase) -> list[object]:
-        told: list[object] = [file.tell(), file.readable(), file.writable(), file.seekable(), file.isatty(), file.mode]  # type: ignore[attr-defined]
-        told += [
+    def exercise(file: io.IOBase) -> list[object]:
+        results: list[object] = [
+            file.tell(),
+            file.readable(),
+            file.writable(),
+            file.seekable(),
+            file.isatty(),
+            file.mode,
+        ]  # type: ignore[attr-defined]
+        results += [
             isinstance(file, kind) for kind in (io.RawIOBase, io.BufferedReader, io.BufferedWriter, io.BufferedRandom)
         ]
         if file.writable():
             file.seek(2)
             file.writelines([b"x\n", b"y"])
-            told.append(file.tell())
+            results.append(file.tell())
             file.flush()
         if file.readable():
             file.seek(1)
-            told += [file.readline(), file.readline(1), file.tell(), file.readlines(), file.readline()]
+            results += [file.readline(), file.readline(1), file.tell(), file.readlines(), file.readline()]
             file.seek(-3, os.SEEK_END)
-            told += [file.read(2), file.read(), file.read()]  # type: ignore[attr-defined]
-        return told
+            results += [file.read(2), file.read(), file.read()]  # type: ignore[attr-defined]
+        return results
 
     with vol.open("/f", mode, buffering=buffering) as ours, open(tmp_path / "f", mode, buffering) as theirs:
-        assert used(ours) == used(theirs)
+        assert exercise(ours) == exercise(theirs)
         with pytest.raises(io.UnsupportedOperation):
             ours.fileno()
     assert vol.read_bytes("/f") == (tmp_path / "f").read_bytes()
@@ -116,7 +123,7 @@ def test_a_file_says_and_does_what_one_of_python_does(
             use()
 
 
-def test_lines_are_found_wherever_they_end(vol: VolumeSync) -> None:
+def test_line_iteration_works_across_read_boundaries(vol: VolumeSync) -> None:
     lines = [b"x" * size + b"\n" for size in (0, 1, LINE_BYTES - 1, LINE_BYTES, 3 * LINE_BYTES + 5)] + [b"no end"]
     vol.write_bytes("/f", b"".join(lines))
     with vol.open("/f") as raw, vol.open("/f", buffering=100) as buffered:
@@ -124,7 +131,7 @@ def test_lines_are_found_wherever_they_end(vol: VolumeSync) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "message"),
     [
         ({"mode": "rbt"}, "omit the b"),
         ({"mode": "rb", "encoding": "utf-8"}, "omit the b"),
@@ -134,11 +141,11 @@ def test_lines_are_found_wherever_they_end(vol: VolumeSync) -> None:
         ({"mode": "wtt"}, "invalid mode"),
     ],
 )
-def test_arguments_that_contradict_each_other_are_refused_before_the_file_is_touched(
-    vol: VolumeSync, arguments: dict[str, object], told: str
+def test_invalid_open_arguments_leave_file_untouched(
+    vol: VolumeSync, arguments: dict[str, object], message: str
 ) -> None:
     vol.write_bytes("/f", b"text")
-    with pytest.raises(ValueError, match=told):
+    with pytest.raises(ValueError, match=message):
         vol.open("/f", **arguments)  # type: ignore[call-overload]
     for wrong in (
         {"encoding": "no-such"},
@@ -153,7 +160,7 @@ def test_arguments_that_contradict_each_other_are_refused_before_the_file_is_tou
     assert vol.read_bytes("/f") == b"text"
 
 
-def test_text_added_to_a_file_has_no_second_byte_order_mark(vol: VolumeSync) -> None:
+def test_appending_text_writes_no_second_byte_order_mark(vol: VolumeSync) -> None:
     for _ in range(2):
         with vol.open("/f", "a", encoding="utf-16") as file:
             file.write("x")
@@ -161,27 +168,27 @@ def test_text_added_to_a_file_has_no_second_byte_order_mark(vol: VolumeSync) -> 
     assert vol.read_bytes("/f").decode("utf-16") == "xx"
 
 
-def test_text_that_is_written_to_a_file_of_bytes_is_told_what_to_open(vol: VolumeSync) -> None:
+def test_writing_str_to_binary_file_suggests_text_mode(vol: VolumeSync) -> None:
     with vol.open("/f", "w") as file:
         for write in (lambda: json.dump({}, file), lambda: file.pwrite("text", 0)):  # type: ignore[arg-type]
             with pytest.raises(TypeError, match='open it with "wt"'):
                 write()
 
 
-def test_a_buffer_that_is_filled_anew_changes_nothing_that_was_written(vol: VolumeSync) -> None:
-    mine = bytearray(b"first")
+def test_reusing_write_buffer_does_not_change_written_data(vol: VolumeSync) -> None:
+    buffer = bytearray(b"first")
     with vol.open("/f", "wb") as file:
-        file.write(mine)
-        file.pwrite(memoryview(mine), 5)
-        mine[:] = b"other"
+        file.write(buffer)
+        file.pwrite(memoryview(buffer), 5)
+        buffer[:] = b"other"
 
     assert vol.read_bytes("/f") == b"firstfirst"
 
 
-# --- the end ---------------------------------------------------------------------------------------------------------
+# --- closing and finalization -----------------------------------------------------------------------------------------
 
 
-def test_what_buffers_hold_is_written_when_the_volume_is_closed() -> None:
+def test_closing_volume_flushes_buffered_files() -> None:
     spec = "volume m\n  type storage/memory\nend-volume\n"
     with volgraph.open_sync(spec) as vol:
         brick = vol.graph.top
@@ -199,23 +206,23 @@ def test_what_buffers_hold_is_written_when_the_volume_is_closed() -> None:
 
 
 @pytest.mark.parametrize("text", [False, True])
-def test_a_buffer_that_is_forgotten_is_written_with_the_next_call(vol: VolumeSync, text: bool) -> None:
-    """Its finaliser does not wait: here it runs in the thread of the event loop, which would wait for itself."""
+def test_dropped_buffered_file_is_flushed_by_next_call(vol: VolumeSync, text: bool) -> None:
+    """The finalizer must not block: here it runs on the event loop's thread, which would deadlock."""
     file = vol.open("/f", "wt") if text else vol.open("/f", "wb", buffering=-1)
     file.write("held" if text else b"held")  # type: ignore[arg-type]
     holder = [file]
     del file
 
-    async def forget() -> None:
+    async def drop() -> None:
         with pytest.warns(ResourceWarning, match="unclosed <open FileSync '/f'>"):
             holder.clear()
 
-    vol._wait(forget)
+    vol._wait(drop)
 
     assert vol.read_bytes("/f") == b"held"
 
 
-FORGETFUL = """
+DROPS_FILE = """
 import volgraph
 from volgraph.translators import Memory
 with volgraph.open_sync(Memory("brick")) as vol:
@@ -224,27 +231,29 @@ with volgraph.open_sync(Memory("brick")) as vol:
 """
 
 
-def test_a_forgotten_file_is_closed_once() -> None:
-    """`io` closes a buffer again that says to be open still, and then tells of an error that is none."""
-    ran = subprocess.run([sys.executable, "-X", "dev", "-c", FORGETFUL], capture_output=True, text=True, check=True)
+def test_dropped_file_is_closed_only_once() -> None:
+    """`io` closes a buffer again if it still appears open, and then reports a spurious error."""
+    ran = subprocess.run([sys.executable, "-X", "dev", "-c", DROPS_FILE], capture_output=True, text=True, check=True)
     assert ran.stdout == "held\n"
     assert "Exception ignored" not in ran.stderr
 
 
 @pytest.mark.parametrize("mode", ["r", "w"])
-def test_an_interrupt_is_no_error_of_the_file(vol: VolumeSync, mode: str) -> None:
-    """`io` asks a file whether it is closed, and takes an interrupt there for a yes."""
+def test_interrupt_during_file_io_raises_keyboard_interrupt(vol: VolumeSync, mode: str) -> None:
+    """`io` checks `closed`, and treats an exception in that check as true."""
     vol.write_bytes("/f", b"text")
     with vol.open("/f", mode, buffering=-1) as file:
         work = partial(file.read, 1) if mode == "r" else partial(file.write, b"x")
         interrupt = partial(getattr(ctypes.CDLL(None), "raise"), signal.SIGINT)
         with pytest.raises(KeyboardInterrupt):
-            list(map(operator.call, [interrupt, work]))  # no function of Python comes between the two
+            list(map(operator.call, [interrupt, work]))  # no Python function runs between the two
 
 
-def test_a_file_whose_close_was_interrupted_is_closed(vol: VolumeSync, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also if the interrupt comes before the event loop has begun with it. To its buffer the file is closed at once:
-    another `close` would fail with a ValueError, and hide the interrupt."""
+def test_interrupted_close_still_closes_file(vol: VolumeSync, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The interrupt may come before the event loop has started the close.
+
+    The buffer must see the file as closed immediately, or a second `close` would hide the interrupt with a ValueError.
+    """
     file = vol.open("/f", "wb", buffering=-1)
 
     def interrupt(call: object) -> None:
@@ -260,10 +269,8 @@ def test_a_file_whose_close_was_interrupted_is_closed(vol: VolumeSync, monkeypat
     assert not [each for each in vol._wrapped._files if not each.closed]
 
 
-def test_work_is_cancelled_by_an_interrupt_that_comes_when_it_is_handed_over(
-    vol: VolumeSync, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    hand_over, ended = vol._portal._soon, threading.Event()
+def test_interrupt_during_submission_cancels_the_work(vol: VolumeSync, monkeypatch: pytest.MonkeyPatch) -> None:
+    submit, ended = vol._portal._soon, threading.Event()
 
     async def work() -> None:
         try:
@@ -273,7 +280,7 @@ def test_work_is_cancelled_by_an_interrupt_that_comes_when_it_is_handed_over(
 
     def interrupted(call: Callable[[], object]) -> None:
         monkeypatch.undo()
-        hand_over(call)
+        submit(call)
         vol.exists("/")  # the work has begun
         raise KeyboardInterrupt
 
@@ -284,7 +291,7 @@ def test_work_is_cancelled_by_an_interrupt_that_comes_when_it_is_handed_over(
     assert ended.wait(HANG_SECONDS)
 
 
-def test_a_forgotten_reader_is_given_back(vol: VolumeSync) -> None:
+def test_dropped_reader_is_released_with_warning(vol: VolumeSync) -> None:
     vol.write_bytes("/f", b"text")
     for buffering in (0, -1):
         with pytest.warns(ResourceWarning, match="unclosed <open File"):
@@ -294,13 +301,13 @@ def test_a_forgotten_reader_is_given_back(vol: VolumeSync) -> None:
     assert not vol._wrapped._files
 
 
-def test_a_forgotten_reader_in_a_circle_of_objects_has_lost_nothing(
+def test_reader_in_reference_cycle_is_released_without_logging(
     vol: VolumeSync, caplog: pytest.LogCaptureFixture
 ) -> None:
     vol.write_bytes("/f", b"text")
-    circle: list[object] = [vol.open("/f", buffering=-1)]
-    circle.append(circle)
-    del circle
+    cycle: list[object] = [vol.open("/f", buffering=-1)]
+    cycle.append(cycle)
+    del cycle
     with pytest.warns(ResourceWarning, match="unclosed"):
         gc.collect()
     vol.exists("/")
@@ -308,7 +315,7 @@ def test_a_forgotten_reader_in_a_circle_of_objects_has_lost_nothing(
     assert (len(vol._wrapped._files), caplog.messages) == (0, [])
 
 
-def test_a_callback_that_is_refused_costs_no_forgotten_bytes(vol: VolumeSync) -> None:
+def test_refused_reentrant_call_does_not_lose_dropped_buffer(vol: VolumeSync) -> None:
     file = vol.open("/f", "wb", buffering=-1)
     file.write(b"held")
 
@@ -324,7 +331,7 @@ def test_a_callback_that_is_refused_costs_no_forgotten_bytes(vol: VolumeSync) ->
     assert vol.read_bytes("/f") == b"held"
 
 
-def test_a_callback_that_uses_its_own_volume_is_told_so(vol: VolumeSync, tmp_path: Path) -> None:
+def test_callback_using_its_own_volume_raises_edeadlk(vol: VolumeSync, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"text")
     with pytest.raises(OSError, match="cannot use its own volume") as caught:
         vol.copy_in(tmp_path, "/copy", choose=lambda path: vol.exists(path))
@@ -332,7 +339,7 @@ def test_a_callback_that_uses_its_own_volume_is_told_so(vol: VolumeSync, tmp_pat
     assert caught.value.errno == errno.EDEADLK
 
 
-def test_several_threads_use_one_volume(vol: VolumeSync) -> None:
+def test_several_threads_can_share_one_volume(vol: VolumeSync) -> None:
     def work(name: str) -> None:
         with vol.open(f"/{name}", "w+", buffering=16) as file:
             for number in range(50):

@@ -1,7 +1,7 @@
-"""Ctrl-C reaches the program, whatever Python is doing for the volume at that moment.
+"""Ctrl-C reaches the application, whatever Python is doing for the volume at that moment.
 
-Python raises KeyboardInterrupt at the next call of a function. If it calls that one because an object is collected, or
-`io` calls it and ignores its errors, the interrupt is lost: a loop that writes files would go on.
+Python raises KeyboardInterrupt at the next function call. If that call is a finalizer, or one whose errors `io`
+ignores, the interrupt is lost, and a loop that writes files would continue.
 """
 
 import gc
@@ -27,7 +27,7 @@ pytestmark = [
 
 SPEC = "volume a\n  type storage/memory\nend-volume\n"
 CALLS_MAX = 1000
-"""More than one turn of any loop here makes."""
+"""More calls than any workload here makes."""
 
 
 @pytest.fixture(autouse=True)
@@ -46,15 +46,17 @@ def vol() -> Iterator[VolumeSync]:
 @pytest.fixture
 def fs() -> Iterator[VolumeFileSystem]:
     found = fsspec.filesystem("volgraph", spec=SPEC)
-    usual = signal.signal(signal.SIGINT, signal.default_int_handler)
+    original = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield found
-    signal.signal(signal.SIGINT, usual)
+    signal.signal(signal.SIGINT, original)
     found.close()
 
 
 def interrupted_at(number: int, work: Callable[[], None]) -> str | None:
-    """Interrupt the work at one of its calls of a Python function. Returns that one, if the interrupt was lost there,
-    and None if it was not. EOFError: the work makes fewer calls."""
+    """Interrupt `work` at Python call `number`. Return the call's name if the interrupt was lost, else None.
+
+    Raise EOFError if `work` makes fewer calls.
+    """
     calls, place = 0, ""
 
     def interrupt(frame: FrameType, event: str, arg: object) -> None:
@@ -77,7 +79,7 @@ def interrupted_at(number: int, work: Callable[[], None]) -> str | None:
     return place
 
 
-def lost_in(work: Callable[[], None]) -> list[str]:
+def lost_interrupts(work: Callable[[], None]) -> list[str]:
     work()
     found = []
     for number in range(1, CALLS_MAX):
@@ -90,17 +92,17 @@ def lost_in(work: Callable[[], None]) -> list[str]:
 
 
 @pytest.mark.parametrize(("mode", "buffering"), [("w", None), ("wb", -1), ("a", -1), ("r+", -1), ("wt", -1)])
-def test_in_a_loop_that_writes_files(vol: VolumeSync, mode: str, buffering: int | None) -> None:
+def test_interrupt_is_never_lost_while_writing(vol: VolumeSync, mode: str, buffering: int | None) -> None:
     vol.write_bytes("/f", b"text")
 
     def write() -> None:
         with vol.open("/f", mode, buffering=buffering) as file:
             file.write("text" if "t" in mode else b"text")
 
-    assert lost_in(write) == []
+    assert lost_interrupts(write) == []
 
 
-def test_in_loops_that_read_and_list(vol: VolumeSync) -> None:
+def test_interrupt_is_never_lost_while_reading_or_listing(vol: VolumeSync) -> None:
     vol.write_bytes("/f", b"text")
 
     def read() -> None:
@@ -111,11 +113,16 @@ def test_in_loops_that_read_and_list(vol: VolumeSync) -> None:
         for entry in vol.scandir("/"):
             entry.stat()
 
-    assert lost_in(read) + lost_in(list_all) + lost_in(lambda: vol.write_text("/f", "text") and None) == []
+    assert (
+        lost_interrupts(read)
+        + lost_interrupts(list_all)
+        + lost_interrupts(lambda: vol.write_text("/f", "text") and None)
+        == []
+    )
 
 
 @pytest.mark.parametrize("mode", ["w", "wb"])
-def test_in_a_loop_that_writes_through_fsspec(fs: VolumeFileSystem, mode: str) -> None:
+def test_interrupt_is_never_lost_in_fsspec_calls(fs: VolumeFileSystem, mode: str) -> None:
     def write() -> None:
         with fs.open("/f", mode) as file:
             file.write("text" if mode == "w" else b"text")
@@ -131,6 +138,6 @@ def test_in_a_loop_that_writes_through_fsspec(fs: VolumeFileSystem, mode: str) -
             file.read()
         fs.find("/")
 
-    assert lost_in(write) + lost_in(write_in_transaction) + lost_in(use) == []
-    with pytest.raises(KeyboardInterrupt):  # no transaction that was broken off keeps Ctrl-C from the program
+    assert lost_interrupts(write) + lost_interrupts(write_in_transaction) + lost_interrupts(use) == []
+    with pytest.raises(KeyboardInterrupt):  # no aborted transaction still defers Ctrl-C
         signal.raise_signal(signal.SIGINT)

@@ -1,4 +1,4 @@
-"""VolumeSync has the methods of Volume, with the same answers and the same errors."""
+"""VolumeSync has the methods of Volume, with the same results and errors."""
 
 import errno
 import inspect
@@ -21,7 +21,7 @@ INNER = {"drop", "pread_buffer", "set_attributes", "set_xattrs", "xattrs"}
 """Methods of File that only volgraph itself uses."""
 
 
-def test_a_listing_may_stand_in_a_with() -> None:
+def test_scandir_works_as_context_manager() -> None:
     with volgraph.open_sync(Memory("m")) as vol:
         vol.makedirs("/d/e")
         with vol.scandir("/") as entries:
@@ -31,7 +31,7 @@ def test_a_listing_may_stand_in_a_with() -> None:
         assert list(entries) == []
 
 
-def test_a_volume_shows_its_spec_or_its_top(tmp_path: Path) -> None:
+def test_volume_repr_shows_spec_path_or_top_name(tmp_path: Path) -> None:
     """A notebook prints what the last line of a cell returns."""
     spec = "volume brick\n type storage/memory\nend-volume\n"
     (tmp_path / "m.vol").write_text(spec)
@@ -43,23 +43,23 @@ def test_a_volume_shows_its_spec_or_its_top(tmp_path: Path) -> None:
     assert repr(vol) == "<closed VolumeSync 'brick'>"
 
 
-def test_every_public_method_of_the_async_classes_has_its_blocking_twin() -> None:
+def test_every_async_method_has_blocking_counterpart() -> None:
     async_only = {"admin", "close", "aclose"}
-    for there, here, inner in ((volgraph.Volume, VolumeSync, async_only), (File, FileSync, INNER)):
-        public = {name for name, _ in inspect.getmembers(there) if not name.startswith("_")} - inner
+    for async_class, sync_class, inner in ((volgraph.Volume, VolumeSync, async_only), (File, FileSync, INNER)):
+        public = {name for name, _ in inspect.getmembers(async_class) if not name.startswith("_")} - inner
 
-        assert public - set(dir(here)) - {"closed", "name"} == set()
+        assert public - set(dir(sync_class)) - {"closed", "name"} == set()
 
 
-def test_onerror_of_a_walk_may_use_the_volume_and_may_end_the_walk() -> None:
+def test_walk_onerror_can_use_volume_or_abort_walk() -> None:
     with volgraph.open_sync(Memory("m")) as vol:
         vol.mkdir("/gone")
         seen = []
-        quiet, told = vol.walk("/"), vol.walk("/", True, lambda error: seen.append(vol.exists(error.filename)))
-        assert next(quiet) == next(told) == ("/", ["gone"], [])
+        quiet, reporting = vol.walk("/"), vol.walk("/", True, lambda error: seen.append(vol.exists(error.filename)))
+        assert next(quiet) == next(reporting) == ("/", ["gone"], [])
         vol.rmdir("/gone")
 
-        assert (list(quiet), list(told), seen) == ([], [], [False])
+        assert (list(quiet), list(reporting), seen) == ([], [], [False])
         with pytest.raises(FileNotFoundError):
             next(vol.walk("/gone"))
         with pytest.raises(SystemExit):
@@ -67,7 +67,7 @@ def test_onerror_of_a_walk_may_use_the_volume_and_may_end_the_walk() -> None:
         assert vol.listdir("/") == []
 
 
-def test_files_are_written_read_and_listed_without_an_event_loop() -> None:
+def test_basic_file_operations_need_no_event_loop() -> None:
     with volgraph.open_sync(Memory("m")) as vol:
         vol.makedirs("/a/b")
         assert vol.write_bytes("/a/f", b"text") == 4
@@ -87,7 +87,7 @@ def test_files_are_written_read_and_listed_without_an_event_loop() -> None:
         assert vol.pending().clean
 
 
-def test_whole_files_of_text_are_written_and_read() -> None:
+def test_read_text_and_write_text_handle_encodings_and_newlines() -> None:
     with volgraph.open_sync(Memory("m")) as vol:
         assert vol.write_text("/f", "ä\nb\r\n") == 5
         assert vol.read_bytes("/f") == "ä\nb\r\n".encode()
@@ -100,7 +100,7 @@ def test_whole_files_of_text_are_written_and_read() -> None:
         assert vol.read_bytes("/f") == b"\xe4"
 
 
-def test_errors_are_those_of_the_async_call() -> None:
+def test_blocking_calls_raise_oserror_with_errno_and_filename() -> None:
     with volgraph.open_sync(Memory("m")) as vol:
         with pytest.raises(FileNotFoundError) as caught:
             vol.read_bytes("/missing")
@@ -111,7 +111,7 @@ def test_errors_are_those_of_the_async_call() -> None:
     assert (caught.value.errno, caught.value.filename) == (errno.ENOENT, "/missing")
 
 
-def test_an_error_while_opening_is_raised_and_leaves_no_thread() -> None:
+def test_failed_open_leaks_no_thread() -> None:
     before = threading.active_count()
     with pytest.raises(FileNotFoundError), volgraph.open_sync("/no/such.vol"):
         pass
@@ -119,7 +119,7 @@ def test_an_error_while_opening_is_raised_and_leaves_no_thread() -> None:
     assert threading.active_count() == before
 
 
-def test_a_file_left_open_goes_with_the_volume() -> None:
+def test_closing_volume_closes_open_files() -> None:
     with volgraph.open_sync(Memory("m")) as vol:
         file = vol.open("/f", "wb")
         file.write(b"x")
@@ -127,7 +127,7 @@ def test_a_file_left_open_goes_with_the_volume() -> None:
     assert file.closed
 
 
-def test_a_lock_that_is_never_left_goes_with_the_volume() -> None:
+def test_closing_volume_closes_locked_files() -> None:
     with volgraph.open_sync(Memory("m")) as vol:
         file = vol.open("/f", "wb")
         file.lock(0, 1).__enter__()
@@ -135,7 +135,7 @@ def test_a_lock_that_is_never_left_goes_with_the_volume() -> None:
     assert file.closed
 
 
-def test_an_interrupt_ends_what_waits_and_the_volume_closes_at_once() -> None:
+def test_interrupt_cancels_waiting_lock_request() -> None:
     class Interrupts(volgraph.Translator):
         is_armed = False
 
@@ -156,7 +156,7 @@ def test_an_interrupt_ends_what_waits_and_the_volume_closes_at_once() -> None:
             pass
 
 
-def test_a_closed_volume_says_so() -> None:
+def test_closed_volume_raises_enotconn() -> None:
     with volgraph.open_sync(Memory("m")) as vol:
         file = vol.open("/f", "wb")
     for use in (lambda: vol.read_bytes("/f"), vol.status):
@@ -166,7 +166,7 @@ def test_a_closed_volume_says_so() -> None:
     file.close()
 
 
-def test_a_forked_process_is_told_that_it_cannot_use_the_volume() -> None:
+def test_volume_refuses_use_in_forked_process() -> None:
     code = """
 import os, sys, volgraph
 from volgraph.translators import Memory
@@ -180,6 +180,6 @@ with volgraph.open_sync(Memory("m")) as vol:
         os._exit(0)
     os.waitpid(pid, 0)
 """
-    told = subprocess.run([sys.executable, "-W", "ignore", "-c", code], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([sys.executable, "-W", "ignore", "-c", code], capture_output=True, text=True, timeout=60)
 
-    assert "cannot be used in a forked process" in told.stdout
+    assert "cannot be used in a forked process" in done.stdout

@@ -1,4 +1,4 @@
-"""A cancelled caller leaves no half-done change and no lock: others finish what it began, or the healer does."""
+"""A cancelled caller leaves no partial change and no lock: a background task or the healer completes its work."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 
 
 @pytest.mark.parametrize("phase", range(5))
-async def test_cancelled_in_any_phase_the_copies_end_equal_and_unmarked(phase: int) -> None:
+async def test_write_cancelled_in_any_phase_leaves_replicas_in_sync(phase: int) -> None:
     async with mirror() as bench:
         await bench.write("f", b"old")
         fd = await bench.open("f")
@@ -54,19 +54,18 @@ async def test_cancelled_in_any_phase_the_copies_end_equal_and_unmarked(phase: i
         await bench.write("f", b"and it is unlocked")
 
 
-def bug_in(switch: Switch, fop: str) -> None:
-    """The child has a bug: one fop ends in what is no errno."""
+def inject_bug(switch: Switch, fop: str) -> None:
+    """Make one fop of the child raise an exception that is not an OSError."""
     bug: Any = ZeroDivisionError("the bug")
     switch.refuse = lambda name, args: bug if name == fop else None
 
 
-async def test_a_bug_of_a_child_that_is_met_when_nobody_waits_surfaces_from_the_graph() -> None:
-    """In the post-op of a file that is given back in the background."""
+async def test_child_bug_in_background_post_op_propagates_from_graph() -> None:
     with pytest.raises(ExceptionGroup) as caught:
         async with mirror() as bench:
             fd = await bench.create("f")
             await bench.top.writev(bench.call, fd, b"text", 0)
-            bug_in(bench.switches[1], "fxattrop")
+            inject_bug(bench.switches[1], "fxattrop")
             afr_of(bench).transactions.close_soon(fd.gfid)
             with anyio.fail_after(HANG_SECONDS):
                 await anyio.sleep_forever()
@@ -76,10 +75,10 @@ async def test_a_bug_of_a_child_that_is_met_when_nobody_waits_surfaces_from_the_
 
 
 @pytest.mark.parametrize("fop", ["finodelk", "fxattrop", "writev"])
-async def test_a_bug_of_a_child_is_the_callers_who_waits_and_leaves_no_lock(fop: str) -> None:
+async def test_child_bug_reaches_waiting_caller_and_leaks_no_lock(fop: str) -> None:
     async with mirror() as bench:
         fd = await bench.create("f")
-        bug_in(bench.switches[1], fop)
+        inject_bug(bench.switches[1], fop)
         with pytest.raises(ZeroDivisionError, match="the bug"):
             await bench.top.writev(bench.call, fd, b"text", 0)
         bench.switches[1].refuse = lambda name, args: None
@@ -91,7 +90,7 @@ async def test_a_bug_of_a_child_is_the_callers_who_waits_and_leaves_no_lock(fop:
         assert bench.marks() == [{}, {}]
 
 
-async def test_a_bug_of_a_child_that_is_met_after_the_caller_was_cancelled_surfaces_from_the_graph() -> None:
+async def test_child_bug_after_caller_cancellation_propagates_from_graph() -> None:
     with pytest.raises(ExceptionGroup) as caught:
         async with mirror() as bench:
             fd = await bench.create("f")
@@ -107,16 +106,15 @@ async def test_a_bug_of_a_child_that_is_met_after_the_caller_was_cancelled_surfa
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-@pytest.mark.parametrize("everybody", [False, True], ids=["the program", "all its tasks"])
-async def test_a_change_is_finished_though_a_program_is_told_again_and_again_to_end(
-    everybody: bool, anyio_backend: str
-) -> None:
-    """The graph waits for what the first cancellation has cut off; those that follow hit whoever waits, and perhaps
-    whoever finishes it, be it before its first step."""
+@pytest.mark.parametrize("cancel_all", [False, True], ids=["main task", "all tasks"])
+async def test_write_completes_despite_repeated_cancellation(cancel_all: bool, anyio_backend: str) -> None:
+    """The graph waits for the interrupted write. Later cancellations hit the waiter, and possibly the task that
+    completes the write, even before its first step.
+    """
     benches: list[Bench] = []
     gates: list[Gate] = []
 
-    async def program() -> None:
+    async def application() -> None:
         async with mirror() as bench:
             fd = await bench.create("f")
             benches.append(bench)
@@ -124,10 +122,10 @@ async def test_a_change_is_finished_though_a_program_is_told_again_and_again_to_
             await bench.top.writev(bench.call, fd, b"text", 0)
 
     others = asyncio.all_tasks()
-    task = asyncio.ensure_future(program())
+    task = asyncio.ensure_future(application())
     await anyio.wait_all_tasks_blocked()
     for turns in (20, 0, 1, 3, 20):
-        for each in asyncio.all_tasks() - others if everybody else {task}:
+        for each in asyncio.all_tasks() - others if cancel_all else {task}:
             each.cancel()
         for _ in range(turns):
             await asyncio.sleep(0)
@@ -141,35 +139,35 @@ async def test_a_change_is_finished_though_a_program_is_told_again_and_again_to_
     assert benches[0].marks() == [{}, {}]
 
 
-# --- at every await, by the loop's own means -------------------------------------------------------------------------
+# --- native asyncio cancellation at every await -----------------------------------------------------------------------
 
 
-def slowly(switch: Switch) -> None:
-    """Each fop acts in the next turn of the loop, and answers in the one after it; in order, as a connection does."""
+def add_latency(switch: Switch) -> None:
+    """Execute each fop in the next loop iteration and reply in the one after, in order, like a connection."""
     loop = asyncio.get_running_loop()
 
     def relay(fop: Any, *args: Any, **kwargs: Any) -> Any:
-        coming: ReplyFuture[Any] = ReplyFuture()
+        future: ReplyFuture[Any] = ReplyFuture()
 
-        def settle(answer: Any) -> None:
+        def settle(result: Any) -> None:
             try:
-                coming.resolve(answer.result() if isinstance(answer, ReplyFuture) else answer.value)
+                future.resolve(result.result() if isinstance(result, ReplyFuture) else result.value)
             except OSError as error:
-                coming.reject(error)
+                future.reject(error)
 
         def act() -> None:
             try:
-                answer = Translator.relay(switch, fop, *args, **kwargs)
+                result = Translator.relay(switch, fop, *args, **kwargs)
             except OSError as error:
-                loop.call_soon(coming.reject, error)
+                loop.call_soon(future.reject, error)
                 return
-            if isinstance(answer, ReplyFuture):
-                answer.when_settled(lambda: settle(answer))
+            if isinstance(result, ReplyFuture):
+                result.when_settled(lambda: settle(result))
             else:
-                loop.call_soon(settle, answer)
+                loop.call_soon(settle, result)
 
         loop.call_soon(act)
-        return coming
+        return future
 
     switch.relay = relay  # type: ignore[method-assign]
 
@@ -179,7 +177,7 @@ plain = functools.partial(mirror, post_op_delay=0)
 
 @asynccontextmanager
 async def nested() -> AsyncIterator[Bench]:
-    """top over (left over b0, b1) and b2."""
+    """Yield the mirror top(left(b0, b1), b2)."""
     bricks = [Memory(f"m{number}") for number in range(3)]
     switches = [Switch(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     left = Afr("left", switches[:2], self_heal_daemon=False, post_op_delay=0, known_children=False)
@@ -200,8 +198,8 @@ async def prepare(bench: Bench) -> None:
     await bench.write("d/g", b"other")
 
 
-async def miss(bench: Bench) -> None:
-    """A copy misses changes of every kind."""
+async def miss_changes(bench: Bench) -> None:
+    """Make one replica miss every kind of change."""
     bench.switches[1].turn(False)
     await bench.write("d/f", b"newer")
     await bench.rename("d/f", "e/h")
@@ -227,8 +225,8 @@ async def cancel_after(turns: int, work: Awaitable[object]) -> int:
     return ran
 
 
-TURNS_TO_END = 300
-"""More than what others finish for a cancelled caller takes."""
+CLEANUP_TURNS = 300
+"""More loop iterations than the background cleanup for a cancelled caller needs."""
 
 Work = Callable[[Bench], Awaitable[object]]
 
@@ -237,11 +235,11 @@ async def check_cancelled(stack: Any, work: Work, missing: bool, turns: int) -> 
     async with stack() as bench:
         await prepare(bench)
         if missing:
-            await miss(bench)
+            await miss_changes(bench)
         for switch in bench.switches:
-            slowly(switch)
+            add_latency(switch)
         ran = await cancel_after(turns, work(bench))
-        for _ in range(TURNS_TO_END):
+        for _ in range(CLEANUP_TURNS):
             await asyncio.sleep(0)
         for switch in bench.switches:
             del switch.__dict__["relay"]
@@ -275,7 +273,7 @@ CHANGES: dict[str, Work] = {
 @pytest.mark.parametrize(
     ("stack", "drawn"), [(plain, None), (nested, 10), soak(nested, None)], ids=["plain", "nested, drawn", "nested"]
 )
-async def test_a_change_cancelled_at_any_await_leaves_no_lock_and_nothing_unmarked(
+async def test_cancelled_change_leaves_no_lock_or_unrecorded_difference(
     stack: Any, change: str, drawn: int | None, anyio_backend: str
 ) -> None:
     await check_at_every(stack, CHANGES[change], False, drawn)
@@ -284,7 +282,7 @@ async def test_a_change_cancelled_at_any_await_leaves_no_lock_and_nothing_unmark
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("drawn", [20, soak(None)])
 @pytest.mark.parametrize("stack", [plain, nested], ids=["plain", "nested"])
-async def test_a_heal_cancelled_at_any_await_leaves_no_lock_and_is_done_by_the_next(
+async def test_cancelled_heal_leaks_no_lock_and_next_heal_converges(
     stack: Any, drawn: int | None, anyio_backend: str
 ) -> None:
     await check_at_every(stack, heal, True, drawn)

@@ -61,11 +61,11 @@ def heal_after(missed, before=None, **options):
     return simulate(main)
 
 
-def test_new_directories_overlap_their_round_trips():
+def test_heals_of_new_directories_overlap_their_round_trips():
     assert heal_after(files(32, b"x", "/t{}/f")) < 6 * 32 * ROUND_TRIP
 
 
-def test_new_files_overlap_their_round_trips():
+def test_heals_of_new_files_overlap_their_round_trips():
     assert heal_after(files(32, MEDIUM)) < 5 * 32 * ROUND_TRIP
 
 
@@ -92,13 +92,13 @@ def test_misplaced_objects_are_moved_one_at_a_time(monkeypatch):
     assert max(counts) == 1
 
 
-def test_concurrent_files_share_one_budget(monkeypatch):
+def test_concurrent_file_heals_share_one_byte_budget(monkeypatch):
     counts = concurrency_of(monkeypatch, data.DataCopier, "_copy")
     heal_after(files(6, LARGE[: COPYING_BYTES // 3]))
     assert max(counts) == 3
 
 
-def test_concurrent_directories_share_one_budget(monkeypatch):
+def test_concurrent_directory_heals_share_one_byte_budget(monkeypatch):
     async def fill(volume):
         for name in "xyz":
             await files(12, LARGE[:BYTES_MAX], f"/d/{name}/{{}}")(volume)
@@ -135,7 +135,7 @@ def test_rate_limited_heal_sends_one_block_at_a_time(monkeypatch, count, size):
 
 
 @pytest.mark.parametrize(("megabits", "round_trip", "blocks"), [(100, 0.001, 1), (1000, 0.02, 4), (1000, 0.06, 3)])
-def test_large_file_is_locked_for_50_ms_and_one_block(monkeypatch, megabits, round_trip, blocks):
+def test_heal_locks_large_file_for_50ms_plus_one_block(monkeypatch, megabits, round_trip, blocks):
     copy, turns, speed = data.DataCopier._copy, [], megabits * 1e6 / 8
 
     async def timed(copier, *args):
@@ -159,7 +159,7 @@ def test_large_file_is_locked_for_50_ms_and_one_block(monkeypatch, megabits, rou
 
 
 @pytest.mark.parametrize("cancels", [False, True], ids=["failed", "cancelled"])
-def test_file_with_a_gap_in_a_burst_stays_partial(monkeypatch, cancels):
+def test_heal_that_loses_a_block_leaves_file_flagged_incomplete(monkeypatch, cancels):
     writev, offsets, scopes = Memory.writev, [], []
 
     def losing_a_block(brick, call, fd, block, offset, *args):

@@ -16,15 +16,15 @@ FAULTS, CALLS = 6, 4
 
 
 class Workload:
-    def __init__(self, chance):
-        self.chance, self.numbers = chance, itertools.count()
+    def __init__(self, rng):
+        self.rng, self.numbers = rng, itertools.count()
         self.tried, self.appended, self.counted = [], [], []
 
     async def append(self, client):
         with suppress(OSError):
             async with await client.vol.open("/log", "a") as file:
                 for _ in range(CALLS):
-                    record = b"<%d%s>\n" % (next(self.numbers), b"." * self.chance.randrange(20))
+                    record = b"<%d%s>\n" % (next(self.numbers), b"." * self.rng.randrange(20))
                     self.tried.append(record)
                     await file.write(record)
                     self.appended.append(record)
@@ -41,16 +41,16 @@ class Workload:
 
 @pytest.mark.parametrize("seed", soak_except(range(40), ci=[0]))
 @pytest.mark.parametrize("stack", STACKS)
-async def test_log_and_counter_stay_correct(stack, seed):
-    chance = random.Random(seed)
-    work = Workload(chance)
+async def test_shared_log_and_counter_stay_correct_under_link_failures(stack, seed):
+    rng = random.Random(seed)
+    work = Workload(rng)
     async with shared_mirror(stack, clients=3, strict_reads=bool(seed % 2)) as shared:
         vol = shared.clients[0].vol
         await vol.write_bytes("/log", b""), await vol.write_bytes("/counter", b"%8d" % 0)
         for _ in range(FAULTS):
-            victim = chance.choice(shared.clients)
-            for name in chance.sample(sorted(victim.links), chance.randint(1, len(victim.links))):
-                victim.links[name].break_at(chance.randrange(3), chance.choice(["writev", "writev", "fxattrop", "lk"]))
+            victim = rng.choice(shared.clients)
+            for name in rng.sample(sorted(victim.links), rng.randint(1, len(victim.links))):
+                victim.links[name].break_at(rng.randrange(3), rng.choice(["writev", "writev", "fxattrop", "lk"]))
             async with anyio.create_task_group() as group:
                 for client in shared.clients:
                     group.start_soon(work.append, client)

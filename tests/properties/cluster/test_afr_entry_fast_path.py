@@ -1,4 +1,4 @@
-"""Changes of names where nothing is unusual take fewer steps. Whatever the copies answer, the result is the same."""
+"""The fast path for entry changes gives the same results as the general path, whatever the replicas reply."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ CHANGES: dict[str, Callable[[Bench], Any]] = {
     "unlink": lambda bench: bench.unlink("old"),
     "rename": lambda bench: bench.rename("old", "new"),
 }
-FATES = ("does it", "is late", "is full", "goes")
-"""What a copy does with the change."""
+FATES = ("succeeds", "is late", "is full", "disconnects")
+"""How a replica responds to the change."""
 
 
 async def outcome(fop: str, fates: tuple[str, ...]) -> object:
-    """What the caller hears, what the copies have then, and what they have after a heal."""
+    """Return the caller's errno, the state of the replicas after the change, and the entries after a heal."""
     async with mirror(len(fates), eager_entry_lock="on") as bench, anyio.create_task_group() as group:
         await bench.write("old", b"old")
         for switch, fate in zip(bench.switches, fates, strict=True):
 
             def refuse(name: str, _: object, switch=switch, fate=fate) -> OSError | None:
-                if name == fop and fate == "goes":
+                if name == fop and fate == "disconnects":
                     switch.turn(False)
                     return fail(errno.ENOTCONN)
                 return fail(errno.ENOSPC) if name == fop and fate == "is full" else None
@@ -48,17 +48,17 @@ async def outcome(fop: str, fates: tuple[str, ...]) -> object:
                 group.start_soon(opened_when_used, Gate(switch, fop))
         try:
             await CHANGES[fop](bench)
-            heard = 0
+            code = 0
         except OSError as error:
-            heard = error.errno
+            code = error.errno
         await afr_of(bench).rest()
-        then = [sorted(brick.image()) for brick in bench.bricks], bench.marks(), locks_left(bench)
+        state = [sorted(brick.image()) for brick in bench.bricks], bench.marks(), locks_left(bench)
         for switch in bench.switches:
             switch.refuse = lambda *_: None
         bench.all_on()
         await anyio.wait_all_tasks_blocked()
         await healed(bench)
-        return heard, then, await bench.names()
+        return code, state, await bench.names()
 
 
 async def opened_when_used(gate: Gate) -> None:
@@ -68,20 +68,20 @@ async def opened_when_used(gate: Gate) -> None:
 
 @pytest.mark.parametrize("fop", CHANGES)
 @pytest.mark.parametrize("copies", [2, 3])
-async def test_each_answer_of_the_copies_ends_as_on_the_long_way(fop, copies, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_entry_fast_path_matches_general_path_under_faults(fop, copies, monkeypatch: pytest.MonkeyPatch) -> None:
     winds: list[str] = []
     wind = dir_write.wind_fast
     monkeypatch.setattr(dir_write, "wind_fast", lambda *args: winds.append(args[1]) or wind(*args))
-    for fates in [(one, two, *["does it"] * (copies - 2)) for one in FATES for two in FATES]:
+    for fates in [(one, two, *["succeeds"] * (copies - 2)) for one in FATES for two in FATES]:
         winds.clear()
-        short = await outcome(fop, fates)
+        fast = await outcome(fop, fates)
         assert fop in winds
         with monkeypatch.context() as patch:
             patch.setattr(OpenTransaction, "holds_good_copies", lambda _: False)
-            assert short == await outcome(fop, fates), fates
+            assert fast == await outcome(fop, fates), fates
 
 
-async def test_the_caller_gets_no_answer_to_a_question_of_the_mirror() -> None:
+async def test_replies_do_not_expose_internal_pre_image_xdata() -> None:
     async with mirror(eager_entry_lock="on") as bench:
         await bench.write("old", b"old")
         moved = await bench.top.rename(bench.call, await bench.loc("old"), await bench.loc("new"))
@@ -89,7 +89,7 @@ async def test_the_caller_gets_no_answer_to_a_question_of_the_mirror() -> None:
         assert PRE_IMAGE_KEY not in {**(moved.xdata or {}), **(removed.xdata or {})}
 
 
-async def test_a_moved_file_is_told_by_a_copy_that_has_its_last_write() -> None:
+async def test_rename_returns_attributes_of_up_to_date_replica() -> None:
     async with mirror(eager_entry_lock="on", read_subvolume="b0") as bench:
         await bench.write("old", b"old")
         bench.switches[0].refuse = lambda fop, _: fail(errno.ENOSPC) if fop in ("writev", "ftruncate") else None
@@ -100,44 +100,44 @@ async def test_a_moved_file_is_told_by_a_copy_that_has_its_last_write() -> None:
         assert moved.iatt.size == len(b"much longer")
 
 
-# --- a rename does not look at a name that its caller has found free --------------------------------------------------
+# --- rename skips the lookup of a destination that its caller found absent --------------------------------------------
 
 
-def over(folder: Path) -> Afr:
+def posix_mirror(directory: Path) -> Afr:
     for name in "ab":
-        (folder / name).mkdir()
-    return Afr("mirror", [Posix(name, directory=str(folder / name)) for name in "ab"], self_heal_daemon=False)
+        (directory / name).mkdir()
+    return Afr("mirror", [Posix(name, directory=str(directory / name)) for name in "ab"], self_heal_daemon=False)
 
 
-async def renamed(vol: volgraph.Volume, old: bytes, new: bytes) -> None:
-    """As a caller does that has seen nothing at the new name."""
+async def rename_to_absent(vol: volgraph.Volume, old: bytes, new: bytes) -> None:
+    """Rename as a caller that found no entry at the destination."""
     top, place = vol.graph.top, Loc(parent=ROOT_GFID, name=old)
     place.gfid = (await top.lookup(Call(), place)).iatt.gfid
     await top.rename(Call(), place, Loc(parent=ROOT_GFID, name=new))
 
 
 @pytest.mark.parametrize("disk", "ab")
-async def test_a_file_that_a_person_has_just_put_at_the_new_name_is_kept(tmp_path: Path, disk: str) -> None:
-    async with volgraph.open(over(tmp_path)) as vol:
+async def test_rename_preserves_out_of_band_file_at_destination(tmp_path: Path, disk: str) -> None:
+    async with volgraph.open(posix_mirror(tmp_path)) as vol:
         await vol.write_bytes("/old", b"of the volume")
         (tmp_path / disk / "new").write_bytes(b"of a person")
 
-        await renamed(vol, b"old", b"new")
+        await rename_to_absent(vol, b"old", b"new")
 
         assert (await vol.heal()).clean
         found = [await vol.read_bytes(name) for name in await vol.listdir("/")]
         assert (await vol.read_bytes("/new"), sorted(found)) == (b"of the volume", [b"of a person", b"of the volume"])
 
 
-async def test_what_another_caller_has_made_there_is_replaced(tmp_path: Path) -> None:
-    async with volgraph.open(over(tmp_path)) as vol:
+async def test_rename_replaces_destination_created_by_another_caller(tmp_path: Path) -> None:
+    async with volgraph.open(posix_mirror(tmp_path)) as vol:
         await vol.mkdir("/folder")
         await vol.mkdir("/empty")
         await vol.write_bytes("/old", b"moved")
         await vol.write_bytes("/new", b"replaced")
 
-        await renamed(vol, b"old", b"new")
-        await renamed(vol, b"folder", b"empty")
+        await rename_to_absent(vol, b"old", b"new")
+        await rename_to_absent(vol, b"folder", b"empty")
 
         assert await vol.pending() == volgraph.HealReport()
     for disk in "ab":
@@ -145,10 +145,10 @@ async def test_what_another_caller_has_made_there_is_replaced(tmp_path: Path) ->
         assert (tmp_path / disk / "new").read_bytes() == b"moved"
 
 
-def test_a_brick_with_a_rename_of_its_own_is_asked_first() -> None:
-    class Own(Memory):
+def test_overridden_rename_disables_reliance_on_brick_side_checks() -> None:
+    class CustomRename(Memory):
         def rename(self, call: Call, old: Loc, new: Loc) -> Any:
             return super().rename(call.with_xdata(None), old, new)
 
     assert Afr("mirror", [Memory("a"), Memory("b")]).children_refuse_others
-    assert not Afr("mirror", [Memory("a"), Own("b")]).children_refuse_others
+    assert not Afr("mirror", [Memory("a"), CustomRename("b")]).children_refuse_others

@@ -1,6 +1,7 @@
-"""A client dies when its change of names has reached only some servers. Another one uses these names before a heal.
-All that it sees, before the heal and after it, must fit a directory in which the change was made, or one in which it
-was not."""
+"""A client dies after its entry change has reached only some servers, and a second client uses those entries.
+
+Before and after a heal, the second client must see a tree in which the change either happened or did not.
+"""
 
 import errno
 import os
@@ -22,17 +23,17 @@ from volgraph.translators import Afr, Client
 CHANGES = {
     "a file is renamed": ("d/S", "rename d/S d/T"),
     "a file replaces another": ("d/S d/T", "rename d/S d/T"),
-    "a folder is renamed": ("d/S/ d/S/f", "rename d/S d/T"),
-    "a folder replaces another": ("d/S/ d/S/f d/T/", "rename d/S d/T"),
+    "a directory is renamed": ("d/S/ d/S/f", "rename d/S d/T"),
+    "a directory replaces another": ("d/S/ d/S/f d/T/", "rename d/S d/T"),
     "a file is moved": ("d/S", "rename d/S e/T"),
     "a file is moved onto another": ("d/S e/T", "rename d/S e/T"),
-    "a folder is moved": ("d/S/ d/S/f", "rename d/S e/T"),
+    "a directory is moved": ("d/S/ d/S/f", "rename d/S e/T"),
     "a file is linked": ("d/S", "link d/S d/T"),
     "a file is removed": ("d/S", "unlink d/S"),
-    "a folder is removed": ("d/S/", "rmdir d/S"),
-    "a folder is made": ("", "mkdir d/S"),
+    "a directory is removed": ("d/S/", "rmdir d/S"),
+    "a directory is made": ("", "mkdir d/S"),
 }
-"""What is there before, and the change."""
+"""The initial entries, and the change."""
 USES = [
     "rename {} d/done",
     "rename {} done",
@@ -69,15 +70,15 @@ class Directory:
         return call
 
 
-async def expected(folder, paths, before, steps):
-    directory = Directory(folder)
+async def expected(base_dir, paths, before, steps):
+    directory = Directory(base_dir)
     await fill(directory, paths)
     assert all([await do(directory, step) for step in before])
     return [await do(directory, step) for step in steps], await tree(directory)
 
 
 async def die_in(vol, network, change, reached, when_lost=lambda *args: None, fop=None):
-    """The change is sent only to the servers that it has `reached`."""
+    """Kill the client after its change has been sent only to the servers in `reached`."""
     lost = []
 
     def lose(client, *args):
@@ -94,21 +95,21 @@ async def die_in(vol, network, change, reached, when_lost=lambda *args: None, fo
         assert lost
         network.die("dying")
         await anyio.sleep(1)
-        for answer in lost:
-            answer.reject(OSError(errno.ENOTCONN, "dead"))
+        for result in lost:
+            result.reject(OSError(errno.ENOTCONN, "dead"))
 
 
-async def seen(paths, change, steps, servers, reached, away, eager):
-    """`away`: the servers that the second client does not reach during its steps."""
+async def observe(paths, change, steps, servers, reached, offline, eager):
+    """`offline` names the servers that the second client cannot reach during its steps."""
     async with two_clients(servers, eager) as (network, bricks, dying, vol):
         await fill(vol, paths)
         await anyio.sleep(10)
         await die_in(dying, network, change, reached)
-        await take_away(network, away)
+        await take_away(network, offline)
         results, before = [await do(vol, step) for step in steps], await tree(vol)
         network.mend()
         await anyio.sleep(20)
-        back = await tree(vol) if away else before
+        after_return = await tree(vol) if offline else before
         report = await vol.heal()
         assert report.clean, report
         assert all(brick.image() == bricks[0].image() for brick in bricks)
@@ -116,11 +117,11 @@ async def seen(paths, change, steps, servers, reached, away, eager):
         healed = await tree(vol)
         if not any(step.startswith("link") for step in (change, *steps)):
             assert {(await vol.stat(path)).st_nlink for path in healed if healed[path]} == {1}
-        return results, before, back, healed
+        return results, before, after_return, healed
 
 
 def cases(change, servers, sample):
-    """The servers that the change reaches, and what the other client does then."""
+    """Return pairs of the servers that the change reaches and the second client's next step."""
     some = [each for count in range(1, len(servers)) for each in combinations(servers, count)]
     every = [*product(some, sorted({use.format(path) for use in USES for path in change.split()[1:]}))]
     return every if sample is None else random.Random(change + servers).sample(every, sample)
@@ -140,23 +141,23 @@ LOCKING = [("ab", "auto auto"), ("ab", "auto off"), ("ab", "off off"), ("abc", "
         ci=[
             ("a file is renamed", "ab", "auto auto"),
             ("a file replaces another", "abc", "off auto"),
-            ("a folder is renamed", "ab", "off off"),
-            ("a folder replaces another", "ab", "auto off"),
+            ("a directory is renamed", "ab", "off off"),
+            ("a directory replaces another", "ab", "auto off"),
             ("a file is moved", "ab", "off off"),
             ("a file is moved onto another", "ab", "auto auto"),
-            ("a folder is moved", "ab", "auto auto"),
+            ("a directory is moved", "ab", "auto auto"),
             ("a file is linked", "ab", "auto off"),
             ("a file is removed", "ab", "auto auto"),
-            ("a folder is removed", "abc", "off auto"),
-            ("a folder is made", "ab", "off off"),
+            ("a directory is removed", "abc", "off auto"),
+            ("a directory is made", "ab", "off off"),
         ],
     ),
 )
-def test_the_change_was_made_or_was_not(tmp_path, name, servers, eager, sample):
+def test_interrupted_entry_change_appears_atomic_to_second_client(tmp_path, name, servers, eager, sample):
     paths, change = CHANGES[name]
     for reached, step in cases(change, servers, sample):
-        story = partial(seen, paths, change, [step], servers, reached, "", eager.split())
-        results, before, _, healed = testing.run(story, seed=1).value
+        scenario = partial(observe, paths, change, [step], servers, reached, "", eager.split())
+        results, before, _, healed = testing.run(scenario, seed=1).value
         allowed = [anyio.run(expected, tmp_path / "model", paths, first, [step]) for first in ([], [change])]
         assert (results, before) in allowed, (reached, step)
         assert healed == before, (reached, step)
@@ -164,37 +165,37 @@ def test_the_change_was_made_or_was_not(tmp_path, name, servers, eager, sample):
 
 @samples
 @pytest.mark.parametrize(
-    ("name", "servers", "away"),
+    ("name", "servers", "offline"),
     soak_except(
         [(name, *outage) for name, outage in product(CHANGES, [("ab", "a"), ("ab", "b"), ("abc", "a")])],
         ci=[
             ("a file is renamed", "ab", "a"),
             ("a file is moved onto another", "abc", "a"),
-            ("a folder is moved", "ab", "b"),
+            ("a directory is moved", "ab", "b"),
             ("a file is linked", "ab", "b"),
             ("a file is removed", "ab", "a"),
-            ("a folder is made", "ab", "b"),
+            ("a directory is made", "ab", "b"),
         ],
     ),
 )
-def test_a_server_that_comes_back_undoes_no_later_change_of_names(tmp_path, name, servers, away, sample):
-    """It may bring an object that the others have removed, as nothing proves that it is the same."""
+def test_returning_server_reverts_no_later_entry_change(tmp_path, name, servers, offline, sample):
+    """It may restore an object that the others removed, because nothing proves that it is the same object."""
     paths, change = CHANGES[name]
     for reached, step in cases(change, servers, sample):
-        story = partial(seen, paths, change, [step], servers, reached, away, ("auto", "auto"))
-        results, before, back, healed = testing.run(story, seed=1).value
+        scenario = partial(observe, paths, change, [step], servers, reached, offline, ("auto", "auto"))
+        results, before, after_return, healed = testing.run(scenario, seed=1).value
         allowed = [anyio.run(expected, tmp_path / "model", paths, first, [step]) for first in ([], [change])]
         assert (results, before) in allowed, (reached, step)
         if results == [True] and (step.endswith("beside") or not step.startswith(("write", "heal"))):
-            for later in (back, healed):
+            for later in (after_return, healed):
                 assert before.items() <= later.items(), (reached, step)
                 if change == "rename d/S d/T":
                     assert all(".conflict-" in path for path in later.keys() - before.keys()), (reached, step)
 
 
-@pytest.mark.parametrize("goes_first", [False, True])
+@pytest.mark.parametrize("offline_first", [False, True])
 @pytest.mark.parametrize(
-    ("name", "servers", "away"),
+    ("name", "servers", "offline"),
     soak_except(
         [
             (name, *outage)
@@ -204,29 +205,29 @@ def test_a_server_that_comes_back_undoes_no_later_change_of_names(tmp_path, name
         ci=[
             ("a file is renamed", "ab", "a"),
             ("a file replaces another", "ab", "b"),
-            ("a folder is renamed", "ab", "b"),
-            ("a folder replaces another", "ab", "a"),
+            ("a directory is renamed", "ab", "b"),
+            ("a directory replaces another", "ab", "a"),
             ("a file is moved", "abc", "a"),
             ("a file is moved onto another", "abc", "c"),
-            ("a folder is moved", "ab", "a"),
+            ("a directory is moved", "ab", "a"),
         ],
     ),
 )
-def test_a_file_stays_where_it_was_written_while_a_server_was_away(name, servers, away, goes_first):
-    """`goes_first`: the server is away before the change, and the living client knows the directories by then."""
+def test_file_written_during_outage_keeps_its_path_after_heal(name, servers, offline, offline_first):
+    """With `offline_first`, the outage precedes the change, and the surviving client has cached the directories."""
     paths, change = CHANGES[name]
 
-    async def story(reached):
+    async def scenario(reached):
         async with two_clients(servers) as (network, _, dying, vol):
             await fill(vol, paths)
             await anyio.sleep(10)
-            if goes_first:
-                await take_away(network, away)
+            if offline_first:
+                await take_away(network, offline)
                 await tree(vol)
-                await die_before_the_record(dying, network, change, reached)
+                await die_before_post_op(dying, network, change, reached)
             else:
                 await die_in(dying, network, change, reached)
-                await take_away(network, away)
+                await take_away(network, offline)
             written = {path: path.encode() * 2 for path, data in (await tree(vol)).items() if data}
             for path, data in written.items():
                 await vol.write_bytes(path, data)
@@ -235,20 +236,20 @@ def test_a_file_stays_where_it_was_written_while_a_server_was_away(name, servers
             assert (await vol.heal()).clean
             assert written.items() <= (await tree(vol)).items(), reached
 
-    for reached in [each for each in servers if not (goes_first and each == away)]:
-        testing.run(partial(story, reached), seed=1)
+    for reached in [each for each in servers if not (offline_first and each == offline)]:
+        testing.run(partial(scenario, reached), seed=1)
 
 
-async def die_before_the_record(vol, network, change, reached):
-    """The client does not hear that the server has made the change, so it blames no other one."""
+async def die_before_post_op(vol, network, change, reached):
+    """Kill the client before it receives the reply, so that it blames no other server."""
     (client,) = [each for each in vol.graph.find(Client) if each.remote_host == reached]
     send = client.rename
     await die_in(vol, network, change, "", lambda each, *args: each is client and send(*args))
 
 
 @pytest.mark.parametrize("eager", ["auto", "off"])
-def test_the_status_tells_a_dead_client_from_one_at_work(eager):
-    async def story():
+def test_health_distinguishes_interrupted_entry_change_from_active_one(eager):
+    async def scenario():
         async with two_clients("ab", (eager, eager)) as (network, _, dying, vol):
             await fill(vol, "d/S")
             await anyio.sleep(10)
@@ -260,14 +261,14 @@ def test_the_status_tells_a_dead_client_from_one_at_work(eager):
             await vol.heal()
             return [*verdicts, (await vol.health()).verdict]
 
-    assert testing.run(story, seed=1).value == ["healthy", "degraded", "healthy"]
+    assert testing.run(scenario, seed=1).value == ["healthy", "degraded", "healthy"]
 
 
 @pytest.mark.parametrize(
     ("change", "fop"), [("write_bytes d/S", "writev"), ("utime d/S", "setattr"), ("utime d", "setattr")]
 )
-def test_the_status_tells_a_dead_writer_from_one_at_work(change, fop):
-    async def story():
+def test_health_distinguishes_dead_writer_from_active_one(change, fop):
+    async def scenario():
         async with two_clients("ab") as (network, _, dying, vol):
             await fill(vol, "d/S")
             await anyio.sleep(10)
@@ -280,20 +281,20 @@ def test_the_status_tells_a_dead_writer_from_one_at_work(change, fop):
             await vol.heal()
             return [*verdicts, (await vol.health()).verdict]
 
-    assert testing.run(story, seed=1).value == ["healthy", "degraded", "healthy"]
+    assert testing.run(scenario, seed=1).value == ["healthy", "degraded", "healthy"]
 
 
-def test_the_heal_tells_of_the_files_that_come_back():
-    async def story():
+def test_heal_reports_files_that_reappear():
+    async def scenario():
         async with two_clients("abc") as (network, _, dying, vol):
             await fill(vol, "d/S e/T")
             await anyio.sleep(10)
             await take_away(network, "c")
-            await die_before_the_record(dying, network, "rename d/S e/T", "a")
+            await die_before_post_op(dying, network, "rename d/S e/T", "a")
             await vol.unlink("/e/T")
             network.mend()
             await anyio.sleep(20)
             report = await vol.heal()
             return await vol.listdir("/e"), {each.path for item in report.items for each in item.came_back}
 
-    assert testing.run(story, seed=1).value == (["T"], {b"S", b"T"})
+    assert testing.run(scenario, seed=1).value == (["T"], {b"S", b"T"})

@@ -1,4 +1,4 @@
-"""A file that a heal has begun to write, and not finished, is read on no disk."""
+"""A file that a heal has only partly written is never served."""
 
 from __future__ import annotations
 
@@ -33,31 +33,31 @@ from volgraph.translators.storage.posix import Posix
 
 pytestmark = pytest.mark.anyio
 
-MARK = "trusted.afr.mirror.volgraph-incomplete"
-PIECE = 64
-"""Here a heal copies so many bytes at once, and longer files are healed one by one."""
+INCOMPLETE_KEY = "trusted.afr.mirror.volgraph-incomplete"
+BLOCK = 64
+"""The heal's block size in these tests. Larger files are not batched."""
 READ = {"lookup", "getxattr", "opendir", "readdirp", "readv", "stat", "inodelk", "entrylk", "seek", "rchecksum"}
-OLD = {"short": b"old", "long": b"o" * (2 * PIECE + 5), "longer": b"L" * (2 * PIECE), "same size": b"old" * 9}
+OLD = {"short": b"old", "long": b"o" * (2 * BLOCK + 5), "longer": b"L" * (2 * BLOCK), "same size": b"old" * 9}
 NEW = {
     "short": b"new and longer",
-    "long": b"n" * (2 * PIECE + 9),
-    "longer": b"S" * (PIECE + 1),
+    "long": b"n" * (2 * BLOCK + 9),
+    "longer": b"S" * (BLOCK + 1),
     "same size": b"new" * 9,
     "new short": b"new",
-    "new long": b"N" * (2 * PIECE),
+    "new long": b"N" * (2 * BLOCK),
     "new empty": b"",
 }
 
 
 @pytest.fixture(autouse=True)
-def short_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(contents, "BLOCK_BYTES", PIECE)
+def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(contents, "BLOCK_BYTES", BLOCK)
     for module in (batch, batch):
-        monkeypatch.setattr(module, "BYTES_MAX", PIECE)
+        monkeypatch.setattr(module, "BYTES_MAX", BLOCK)
 
 
-async def behind(journal: bool = False) -> list[MemoryStore]:
-    """Two disks, of which one was away while files were written."""
+async def stale_stores(journal: bool = False) -> list[MemoryStore]:
+    """Return two stores, of which the second was offline while files were written."""
     stores = [MemoryStore(), MemoryStore(journal=journal)]
     async with mirror_of_stores(stores) as bench:
         for name, data in OLD.items():
@@ -71,7 +71,7 @@ async def behind(journal: bool = False) -> list[MemoryStore]:
 
 
 async def healed_until_killed(stores: Sequence[MemoryStore], steps: int) -> bool:
-    """Heal, in a program that is killed after so many changes of bricks. Returns whether it was."""
+    """Heal, and kill the healer after `steps` modifying fops. Return whether it was killed."""
     changes = itertools.count()
 
     def dies(fop: str, args: tuple[Any, ...]) -> OSError | None:
@@ -88,7 +88,7 @@ async def healed_until_killed(stores: Sequence[MemoryStore], steps: int) -> bool
 
 
 async def readable(bench: Bench) -> dict[str, bytes]:
-    """What can be read. A file that is refused is left out."""
+    """Return the contents of all files, except those that fail with EIO."""
     found = dict[str, bytes]()
     for name in await bench.names():
         try:
@@ -99,30 +99,30 @@ async def readable(bench: Bench) -> dict[str, bytes]:
     return found
 
 
-def mixtures(there: dict[str, bytes]) -> dict[str, bytes]:
+def torn_files(files: dict[str, bytes]) -> dict[str, bytes]:
     """The files that are neither the old version nor the new one."""
-    return {name: data for name, data in there.items() if data not in (OLD.get(name), NEW[name])}
+    return {name: data for name, data in files.items() if data not in (OLD.get(name), NEW[name])}
 
 
-async def go_on_without_b0(bench: Bench) -> None:
-    """Until a person gives up the good disk, the one that is behind is not used alone."""
+async def forget_b0_if_down(bench: Bench) -> None:
+    """Forget b0 if necessary: a stale replica does not serve alone until the operator gives up the source."""
     if bench.top.state is not State.UP:
         await afr_of(bench).take_out("b0")
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.usefixtures("made_whole")
-async def test_a_killed_heal_leaves_each_file_whole_or_refused_where_the_good_disk_is_away() -> None:
-    before = await behind()
+async def test_sink_of_killed_heal_serves_whole_files_or_eio() -> None:
+    before = await stale_stores()
     killed, steps, refused = True, 0, 0
     while killed:
         stores = copied(before)
         killed = await healed_until_killed(stores, steps)
         async with mirror_of_stores(copied(stores), off=[0]) as alone:
-            await go_on_without_b0(alone)
-            there, names = await readable(alone), await alone.names()
-            assert not mixtures(there), steps
-            refused += len(names) - len(there)
+            await forget_b0_if_down(alone)
+            files, names = await readable(alone), await alone.names()
+            assert not torn_files(files), steps
+            refused += len(names) - len(files)
         async with mirror_of_stores(stores) as both:
             assert await readable(both) == NEW, steps
             assert (await afr_of(both).heal()).clean, steps
@@ -136,37 +136,37 @@ async def test_a_killed_heal_leaves_each_file_whole_or_refused_where_the_good_di
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.usefixtures("made_whole")
-async def test_the_good_disk_is_back_after_a_new_one_had_its_place_and_no_file_of_it_is_lost() -> None:
-    """The new disk was accepted in the midst of a heal, so that no disk in reach had all files whole."""
-    before, conflicts, steps, killed = await behind(), 0, 0, True
+async def test_source_that_returns_after_replacement_loses_no_file() -> None:
+    """The replacement was accepted during a heal, so no online brick had all files complete."""
+    before, conflicts, steps, killed = await stale_stores(), 0, 0, True
     while killed:
         stores = copied(before)
         killed = await healed_until_killed(stores, steps)
-        async with mirror_of_stores([MemoryStore(), stores[1]]) as instead:
-            await afr_of(instead).accept("b0")
-            conflicts += len((await afr_of(instead).heal(full=True)).split_brain)
+        async with mirror_of_stores([MemoryStore(), stores[1]]) as replaced:
+            await afr_of(replaced).accept("b0")
+            conflicts += len((await afr_of(replaced).heal(full=True)).split_brain)
         async with mirror_of_stores(stores) as both:
             await afr_of(both).accept("b0")
             report = await afr_of(both).heal(full=True)
             assert report.clean, (steps, report.items)
             found = await readable(both)
             assert NEW.keys() <= found.keys(), steps
-            # Where b1 had a whole old version, that stays, and the new one is kept beside.
+            # A complete old version on b1 stays, and the new one is saved as a conflict copy.
             assert set(NEW.values()) <= set(found.values()), steps
         steps += 5
     assert conflicts
 
 
-async def test_the_only_whole_copy_is_right_though_the_record_says_that_a_heal_has_made_it() -> None:
-    """The record may be about another disk that had the same place."""
+async def test_only_complete_copy_wins_although_journaled_as_heal_target() -> None:
+    """The record may refer to another disk that held the same position."""
     stores = disks(2)
     async with mirror_of_stores(stores) as bench:
         bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
         bench.switches[1].refuse = lambda fop, args: None
-    async with mirror_of_stores([MemoryStore(), stores[1]]) as instead:
-        await afr_of(instead).accept("b0")
-        await afr_of(instead).heal(full=True)
+    async with mirror_of_stores([MemoryStore(), stores[1]]) as replaced:
+        await afr_of(replaced).accept("b0")
+        await afr_of(replaced).heal(full=True)
     async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b0")
         gfid = (await bench.find("f")).gfid
@@ -176,7 +176,7 @@ async def test_the_only_whole_copy_is_right_though_the_record_says_that_a_heal_h
 
 
 @pytest.mark.parametrize("source", ["b0", "b1"])
-async def test_each_version_can_be_chosen_where_a_new_disk_stands_beside_a_part(source: str) -> None:
+async def test_either_source_resolves_partial_file_against_new_disk(source: str) -> None:
     stores = disks(2)
     async with mirror_of_stores(stores) as bench:
         bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
@@ -190,29 +190,28 @@ async def test_each_version_can_be_chosen_where_a_new_disk_stands_beside_a_part(
         assert await bench.read("f") == b""
 
 
-# --- a loss of power -------------------------------------------------------------------------------------------------
+# --- power loss -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("syncs", [True, False])
 @pytest.mark.usefixtures("made_whole")
-async def test_a_loss_of_power_in_the_midst_of_a_heal_leaves_no_mixture(syncs: bool) -> None:
-    """Any of the changes that were not synced may be lost. A disk that forgets what it has synced shows that this test
-    sees a mixture."""
-    before, mixed = await behind(journal=True), list[dict[str, bytes]]()
+async def test_power_loss_during_heal_exposes_no_torn_file(syncs: bool) -> None:
+    """Any unsynced change may be lost. A disk that ignores syncs is the control: it must produce a torn file."""
+    before, torn = await stale_stores(journal=True), list[dict[str, bytes]]()
     for steps, seed in itertools.product(range(57, 75, 2), range(3)):
         stores = copied(before)
         stores[1].lying = not syncs
         await healed_until_killed(stores, steps)
         stores[1].lose("subset", random.Random(seed))
         async with mirror_of_stores(stores, off=[0]) as alone:
-            await go_on_without_b0(alone)
-            mixed.append(mixtures(await readable(alone)))
-    assert any(mixed) is not syncs
+            await forget_b0_if_down(alone)
+            torn.append(torn_files(await readable(alone)))
+    assert any(torn) is not syncs
 
 
-class InOrder(Disk):
-    """Notes the syncs and the first bytes that a brick with a sidecar writes into a file."""
+class RecordingDisk(Disk):
+    """Records syncs, and the first byte of each write, in order."""
 
     def __init__(self) -> None:
         self.calls: list[str] = []
@@ -230,9 +229,9 @@ class InOrder(Disk):
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
-async def test_a_sidecar_is_synced_before_a_new_file_gets_its_first_byte(tmp_path: Path, io_mode: str) -> None:
-    """The marks stand in a database there: a loss of power could keep the bytes alone."""
-    disk = InOrder()
+async def test_heal_syncs_sidecar_before_writing_new_file(tmp_path: Path, io_mode: str) -> None:
+    """The incomplete flags are in a separate database, so a power loss could keep the data without them."""
+    disk = RecordingDisk()
 
     @asynccontextmanager
     async def running() -> AsyncIterator[Bench]:
@@ -248,7 +247,7 @@ async def test_a_sidecar_is_synced_before_a_new_file_gets_its_first_byte(tmp_pat
         pass
     (tmp_path / "b").rename(tmp_path / "away")
     async with running() as bench:
-        for name, data in {"s1": b"s", "s2": b"s", "long": b"L" * (2 * PIECE)}.items():
+        for name, data in {"s1": b"s", "s2": b"s", "long": b"L" * (2 * BLOCK)}.items():
             await bench.write(name, data)
     (tmp_path / "away").rename(tmp_path / "b")
     disk.calls.clear()
@@ -260,11 +259,11 @@ async def test_a_sidecar_is_synced_before_a_new_file_gets_its_first_byte(tmp_pat
         assert "sync volgraph.sidecar-wal" in disk.calls[:first], disk.calls
 
 
-# --- changes of callers ----------------------------------------------------------------------------------------------
+# --- client writes ----------------------------------------------------------------------------------------------------
 
 
-async def test_a_copy_that_refuses_bytes_is_not_read_alone_and_the_error_names_the_whole_one() -> None:
-    """As a full disk does: it has the size, or the first of several writes."""
+async def test_reading_partial_copy_fails_and_names_complete_replica() -> None:
+    """A full disk leaves such a copy: it has only the size, or the first of several writes."""
     async with mirror_of_stores(disks(2)) as bench:
         bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
@@ -280,7 +279,7 @@ async def test_a_copy_that_refuses_bytes_is_not_read_alone_and_the_error_names_t
             assert await bench.read("f") == b"whole"
 
 
-async def test_a_stale_copy_that_takes_new_bytes_is_no_version_of_its_own() -> None:
+async def test_partly_overwritten_stale_copy_is_not_served_alone() -> None:
     async with mirror_of_stores(disks(2)) as bench:
         await bench.write("f", b"old old old")
         with bench.without(1):
@@ -294,7 +293,7 @@ async def test_a_stale_copy_that_takes_new_bytes_is_no_version_of_its_own() -> N
         assert await bench.read("f") == b"new new NEW"
 
 
-async def test_an_open_file_takes_no_change_where_only_a_part_of_it_is_in_reach() -> None:
+async def test_write_fails_when_only_partial_copy_is_online() -> None:
     async with mirror_of_stores(disks(2)) as bench:
         fd = await opened(bench)
         bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
@@ -311,8 +310,8 @@ async def test_an_open_file_takes_no_change_where_only_a_part_of_it_is_in_reach(
 
 
 @pytest.mark.parametrize("replaces", [False, True])
-async def test_a_file_of_which_only_a_part_is_in_reach_can_be_removed_and_replaced(replaces: bool) -> None:
-    """Its caller has not seen the whole version, so that one is kept. With a replacement, a person decides."""
+async def test_removing_or_replacing_partial_copy_preserves_offline_complete_version(replaces: bool) -> None:
+    """The caller never saw the complete version. A replacement is a conflict for the operator to resolve."""
     async with mirror_of_stores(disks(2)) as bench:
         bench.switches[1].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
@@ -325,20 +324,20 @@ async def test_a_file_of_which_only_a_part_is_in_reach_can_be_removed_and_replac
                 await bench.unlink("f")
         assert bool((await afr_of(bench).heal()).split_brain) == replaces
         assert (await afr_of(bench).heal(policy=Policy(source="b1"))).clean
-        there = await readable(bench)
-        assert sorted(there.values()) == ([b"saved again", b"whole"] if replaces else [b"whole"])
-        assert there["f"] == (b"saved again" if replaces else b"whole")
+        files = await readable(bench)
+        assert sorted(files.values()) == ([b"saved again", b"whole"] if replaces else [b"whole"])
+        assert files["f"] == (b"saved again" if replaces else b"whole")
 
 
-async def part_on_a_full_disk(bench: Bench, takes: bytes, by_hand: bytes = b"") -> None:
-    """The second disk takes a part of an append and a new time, and then has no room."""
+async def partial_append(bench: Bench, takes: bytes, out_of_band: bytes = b"") -> None:
+    """Let the second brick apply part of an append and a new mtime, then fail with ENOSPC."""
     await bench.write("f", b"old")
     fd, brick = Fd((await bench.find("f")).gfid, os.O_RDWR), bench.bricks[1]
 
     def full(fop: str, args: tuple[Any, ...]) -> OSError | None:
         if fop != "writev":
             return None
-        brick.writev(Call(client=OUT_OF_BAND), fd, takes + by_hand, 3)
+        brick.writev(Call(client=OUT_OF_BAND), fd, takes + out_of_band, 3)
         brick.setattr(Call(client=OUT_OF_BAND), Loc(fd.gfid), NewAttributes(mtime_ns=2 * 10**18))
         return fail(errno.ENOSPC)
 
@@ -352,9 +351,9 @@ async def part_on_a_full_disk(bench: Bench, takes: bytes, by_hand: bytes = b"") 
 
 @pytest.mark.parametrize("takes", [b"", b" and"])
 @pytest.mark.parametrize("then", ["removed", "replaced", "written"])
-async def test_the_part_that_a_full_disk_has_taken_does_not_come_back(then: str, takes: bytes) -> None:
+async def test_partial_write_on_full_disk_is_not_resurrected(then: str, takes: bytes) -> None:
     async with mirror_of_stores(disks(2)) as bench:
-        await part_on_a_full_disk(bench, takes)
+        await partial_append(bench, takes)
         with bench.without(1):
             await bench.write("f" if then == "written" else "g", b"another")
             if then != "written":
@@ -363,30 +362,30 @@ async def test_the_part_that_a_full_disk_has_taken_does_not_come_back(then: str,
         assert await readable(bench) == {"g" if then == "removed" else "f": b"another"}
 
 
-async def test_what_a_person_has_added_on_a_full_disk_is_kept() -> None:
+async def test_out_of_band_append_on_full_disk_is_kept() -> None:
     async with mirror_of_stores(disks(2)) as bench:
-        await part_on_a_full_disk(bench, b"", by_hand=b" and more than the volume has written")
+        await partial_append(bench, b"", out_of_band=b" and more than the volume has written")
         with bench.without(1):
             await bench.write("f", b"another")
         await healed(bench)
         assert sorted((await readable(bench)).values()) == [b"another", b"old and more than the volume has written"]
 
 
-# --- beside other healers and other copies ---------------------------------------------------------------------------
+# --- other healers and replicas ---------------------------------------------------------------------------------------
 
 
-async def test_a_mark_that_a_healer_of_glusterfs_has_left_goes_with_the_next_heal() -> None:
-    """Such a healer takes back the blame alone."""
+async def test_heal_clears_incomplete_flag_left_by_glusterfs_healer() -> None:
+    """GlusterFS clears only the blame."""
     async with mirror_of_stores(disks(2)) as bench:
         await bench.write("f", b"text")
         loc = Loc((await bench.find("f")).gfid)
-        await bench.bricks[1].setxattr(bench.call, loc, {MARK: COUNTERS.pack(1, 0, 0)})
+        await bench.bricks[1].setxattr(bench.call, loc, {INCOMPLETE_KEY: COUNTERS.pack(1, 0, 0)})
         assert await bench.read("f") == b"text"
         await healed(bench)
 
 
-async def test_a_stale_copy_is_not_taken_for_right_because_the_other_one_in_reach_is_incomplete() -> None:
-    """The third copy has the file whole."""
+async def test_stale_copy_does_not_win_against_incomplete_copy() -> None:
+    """The third replica, which is offline, has the complete file."""
     async with mirror_of_stores(disks(3)) as bench:
         await bench.write("f", b"old")
         with bench.without(0):
@@ -402,7 +401,7 @@ async def test_a_stale_copy_is_not_taken_for_right_because_the_other_one_in_reac
         assert await bench.read("f") == b"newer"
 
 
-async def test_a_person_decides_about_a_part_once_the_whole_copy_is_lost_for_good() -> None:
+async def test_partial_file_needs_resolution_after_complete_replica_is_forgotten() -> None:
     stores = disks(2)
     async with mirror_of_stores(stores) as bench:
         await bench.write("f", b"first half, second half")
@@ -421,8 +420,8 @@ async def test_a_person_decides_about_a_part_once_the_whole_copy_is_lost_for_goo
         assert await bench.read("f") == b""
 
 
-async def test_two_files_made_apart_are_a_conflict_though_a_full_disk_has_refused_one_before() -> None:
-    """That leaves a change of unknown outcome in the directory."""
+async def test_gfid_conflict_is_detected_despite_earlier_enospc_on_create() -> None:
+    """The failed create leaves the directory dirty."""
     stores = disks(2)
     async with mirror_of_stores(stores) as bench:
         await bench.mkdir("d")

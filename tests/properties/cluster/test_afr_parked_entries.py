@@ -1,5 +1,7 @@
-"""A heal hides what is in its way for a moment. No file of a person may stay hidden, whatever was put in its place, and
-wherever the heal is killed."""
+"""A heal temporarily parks an entry that blocks it under a hidden name.
+
+No entry may stay parked, whatever replaces it and wherever the heal is killed.
+"""
 
 import itertools
 import os
@@ -22,14 +24,14 @@ from volgraph.translators import Afr, Posix
 Tree = dict[str, object]
 
 
-def folder(path: Path) -> None:
+def make_directory(path: Path) -> None:
     path.mkdir()
     (path / "in").write_bytes(b"in a folder")
 
 
 KINDS: dict[str, Callable[[Path], None]] = {
     "file": lambda path: path.write_bytes(b"a file") and None,
-    "folder": folder,
+    "directory": make_directory,
     "symlink": lambda path: path.symlink_to("elsewhere"),
     "fifo": os.mkfifo,
 }
@@ -38,7 +40,7 @@ KINDS: dict[str, Callable[[Path], None]] = {
 def heal(
     bricks: list[Path], fops: int | None = None, counted: Container[str] = FOPS, **options: object
 ) -> HealReport | None:
-    """Heal the copies. None: the healer was killed after so many fops."""
+    """Heal the bricks. Return None if the healer was killed, which happens after `fops` fops."""
     reports: list[HealReport] = []
 
     async def main() -> None:
@@ -57,7 +59,7 @@ def heal(
     return reports[0] if reports else None
 
 
-def hidden(bricks: list[Path]) -> list[str]:
+def parked(bricks: list[Path]) -> list[str]:
     return [path for brick in bricks for path in tree(brick) if ".volgraph-" in path]
 
 
@@ -69,29 +71,29 @@ def bricks(tmp_path: Path) -> list[Path]:
 
 
 @pytest.mark.parametrize(("old", "new"), list(itertools.permutations(KINDS, 2)))
-def test_nothing_stays_hidden_if_another_type_takes_the_place(old: str, new: str, bricks: list[Path]) -> None:
+def test_type_change_leaves_no_parked_entry_after_heal(old: str, new: str, bricks: list[Path]) -> None:
     (bricks[0] / "d").mkdir()
     KINDS[old](bricks[0] / "d" / "x")
     heal(bricks, full=True)
     (bricks[1] / "d" / "x").rename(bricks[1] / "y")
     KINDS[new](bricks[1] / "d" / "x")
     heal(bricks, full=True)
-    assert not hidden(bricks)
+    assert not parked(bricks)
     report = heal(bricks, resolve="source=b")
     assert report is not None
     assert report.clean
-    assert not hidden(bricks)
+    assert not parked(bricks)
     assert tree(bricks[0]) == tree(bricks[1])
     assert {"d/x", "y"} <= tree(bricks[0]).keys()
 
 
 def moved_and_killed(bricks: list[Path], fops: int, counted: Container[str] = FOPS) -> bool:
-    """A folder is moved on one copy, and a symlink is left there. The heal is killed. False: it came to its end."""
+    """Replace a moved directory with a symlink on one replica, and kill the heal. Return False if it finished."""
     for brick in bricks:
         shutil.rmtree(brick)
         brick.mkdir()
     (bricks[0] / "d").mkdir()
-    folder(bricks[0] / "d" / "x")
+    make_directory(bricks[0] / "d" / "x")
     heal(bricks, full=True)
     link_to_moved(bricks[1], "d/x", "y")
     return heal(bricks, fops, counted, full=True) is None
@@ -102,23 +104,23 @@ CHANGING_FOPS = {*ENTRY_FOPS, "fxattrop", "removexattr", "setattr", "setxattr", 
 
 
 @pytest.mark.parametrize("counted", [CHANGING_FOPS, soak(FOPS)], ids=["after each change", "after each fop"])
-def test_the_heal_after_a_killed_one_finds_what_is_hidden(counted: Container[str], bricks: list[Path]) -> None:
-    fops, was_hidden = 1, 0
+def test_next_heal_clears_entries_parked_by_killed_heal(counted: Container[str], bricks: list[Path]) -> None:
+    fops, was_parked = 1, 0
     while moved_and_killed(bricks, fops, counted):
-        was_hidden += bool(hidden(bricks))
+        was_parked += bool(parked(bricks))
         heal(bricks)
-        assert not hidden(bricks), fops
+        assert not parked(bricks), fops
         fops += 1
-    assert was_hidden
+    assert was_parked
 
 
-def test_what_only_a_killed_heal_has_left_gets_its_name_back(bricks: list[Path]) -> None:
+def test_parked_entry_that_is_the_last_copy_is_restored(bricks: list[Path]) -> None:
     fops = 1
-    while moved_and_killed(bricks, fops, ENTRY_FOPS) and not hidden(bricks):
+    while moved_and_killed(bricks, fops, ENTRY_FOPS) and not parked(bricks):
         fops += 1
-    assert hidden(bricks)
+    assert parked(bricks)
     shutil.rmtree(bricks[1] / "y")
     heal(bricks)
-    assert not hidden(bricks)
+    assert not parked(bricks)
     for brick in bricks:
         assert b"in a folder" in tree(brick).values()

@@ -16,21 +16,21 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.both_loop
 
 
 @pytest.mark.parametrize("count", [2, 3])
-async def test_first_admission_completes_in_any_order_of_replies_and_events(count: int) -> None:
+async def test_first_admission_completes_in_any_reply_and_event_order(count: int) -> None:
     """A child that is a cluster reports each brick that connects, and is then queried again."""
     for seed in range(100):
-        chance, stores = random.Random(seed), disks(count)
+        rng, stores = random.Random(seed), disks(count)
         async with mirror_of_stores(stores, off=range(count)) as bench:
             gates = [Gate(switch, "lookup", "setxattr", "fsyncdir") for switch in bench.switches]
             for switch in bench.switches:
                 switch.turn(True)
             events = 3
             while any(gate.busy for gate in gates):
-                if events and chance.random() < 0.3:
+                if events and rng.random() < 0.3:
                     events -= 1
-                    switch = chance.choice(bench.switches)
+                    switch = rng.choice(bench.switches)
                     switch.rise(ChildChanged(switch))
-                chance.choice(gates).let_go()
+                rng.choice(gates).let_go()
                 await anyio.lowlevel.checkpoint()
             for gate in gates:
                 gate.open()
@@ -47,7 +47,7 @@ async def test_waiting_client_gets_the_lock_without_contention_notices(
         for brick in one.bricks:
             brick.set_notices(False, 0)
         fd, served = await one.create("f"), anyio.Event()
-        there = await two.open("f")
+        other_fd = await two.open("f")
 
         async def busy() -> None:
             number = 0
@@ -63,7 +63,7 @@ async def test_waiting_client_gets_the_lock_without_contention_notices(
             async with anyio.create_task_group() as group:
                 group.start_soon(busy)
                 await anyio.sleep(0.01)
-                await (two.top.writev(two.call, there, b"2", 1) if contents else two.mkdir("other"))
+                await (two.top.writev(two.call, other_fd, b"2", 1) if contents else two.mkdir("other"))
                 served.set()
 
         assert one.images_equal()

@@ -1,4 +1,4 @@
-"""A disk that is being filled is no copy that may serve alone, until it has been filled completely once."""
+"""A resyncing replica must not serve alone until its first resync has completed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-MARK = "trusted.afr.mirror.filling.volgraph-id"
+RESYNC_KEY = "trusted.afr.mirror.filling.volgraph-id"
 READ = {
     "readdir",
     "opendir",
@@ -39,7 +39,7 @@ READ = {
 }
 
 
-async def advice(afr: Translator) -> list[tuple[str, str]]:
+async def remedies(afr: Translator) -> list[tuple[str, str]]:
     """Return the code and the command of each problem that takes I/O to find."""
     source = find(afr, Diagnosable)
     assert source is not None
@@ -49,8 +49,8 @@ async def advice(afr: Translator) -> list[tuple[str, str]]:
     ]
 
 
-async def full(count: int) -> list[MemoryStore]:
-    """The disks of a mirror with a few files."""
+async def populated(count: int) -> list[MemoryStore]:
+    """Return the stores of a mirror with a few files."""
     stores = await used(count)
     async with mirror_of_stores(stores) as bench:
         await bench.mkdir("d/e")
@@ -58,8 +58,8 @@ async def full(count: int) -> list[MemoryStore]:
     return stores
 
 
-async def filled_until_killed(stores: Sequence[MemoryStore], name: str, steps: int, accepts: bool = True) -> bool:
-    """Accept a copy and heal, in a program that is killed after so many changes of bricks. Returns whether it was."""
+async def resync_until_killed(stores: Sequence[MemoryStore], name: str, steps: int, accepts: bool = True) -> bool:
+    """Accept a replica and heal; kill the process after `steps` modifying fops. Return whether it was killed."""
     changes = itertools.count()
 
     def dies(fop: str, args: tuple[Any, ...]) -> OSError | None:
@@ -77,51 +77,53 @@ async def filled_until_killed(stores: Sequence[MemoryStore], name: str, steps: i
         return next(changes) > steps or not report.clean
 
 
-def marked(store: MemoryStore) -> bool:
-    return MARK in store.inodes[ROOT_GFID].xattrs
+def is_resyncing(store: MemoryStore) -> bool:
+    return RESYNC_KEY in store.inodes[ROOT_GFID].xattrs
 
 
-def same(stores: Sequence[MemoryStore]) -> bool:
+def in_sync(stores: Sequence[MemoryStore]) -> bool:
     images = [Memory("m", store=store).image() for store in stores]
     return all(image == images[0] for image in images)
 
 
-@pytest.mark.parametrize("disk", ["new", "restored", "taking part"])
+@pytest.mark.parametrize("disk", ["new", "restored", "active"])
 @pytest.mark.parametrize("again", [False, True])
-async def test_a_disk_serves_alone_only_if_it_is_whole_wherever_the_program_was_killed(
+async def test_partly_resynced_replica_never_serves_alone_after_kill(
     disk: str, again: bool, anyio_backend: str
 ) -> None:
-    """Or if nothing was changed on it yet. `again`: a plain heal that follows is killed, too. The event loops take
-    turns: on each of them the program is killed after other numbers of steps."""
-    before = await with_a_disk_that_is(disk)
+    """It may serve if it is complete or still unchanged.
+
+    With `again`, the next plain heal is also killed. The two event loops cover alternate kill points.
+    """
+    before = await stores_for(disk)
     every = 5 if again else 2
     killed, steps = True, 0 if anyio_backend == "asyncio" else every
     while killed:
         stores = copied(before)
-        killed = await filled_until_killed(stores, "b1", steps)
+        killed = await resync_until_killed(stores, "b1", steps)
         if killed and again:
-            await filled_until_killed(stores, "b1", steps // 2, accepts=False)
+            await resync_until_killed(stores, "b1", steps // 2, accepts=False)
         async with mirror_of_stores(copied(stores), off=[0]) as alone:
-            assert alone.top.state is State.DOWN or same(stores) or same([before[1], stores[1]]), steps
+            assert alone.top.state is State.DOWN or in_sync(stores) or in_sync([before[1], stores[1]]), steps
         async with mirror_of_stores(stores) as both:
             if 1 not in afr_of(both).replicas.up:
                 await afr_of(both).accept("b1")
             assert (await afr_of(both).heal()).clean, steps
         async with mirror_of_stores(copied(stores), off=[0]) as alone:
-            assert alone.top.state is State.DOWN or same(stores) or same([before[1], stores[1]]), steps
+            assert alone.top.state is State.DOWN or in_sync(stores) or in_sync([before[1], stores[1]]), steps
         async with mirror_of_stores(stores) as both:
             assert (await afr_of(both).heal(full=True)).clean, steps
-        assert same(stores), steps
+        assert in_sync(stores), steps
         async with mirror_of_stores(stores, off=[0]) as alone:
             assert alone.top.state is State.UP, steps
         steps += 2 * every
     assert steps > 20
 
 
-async def with_a_disk_that_is(disk: str) -> list[MemoryStore]:
-    if disk == "taking part":
-        return await empty_beside_full()
-    stores = await full(2)
+async def stores_for(disk: str) -> list[MemoryStore]:
+    if disk == "active":
+        return await populated_and_empty()
+    stores = await populated(2)
     backup = copied(stores[1])
     async with mirror_of_stores(stores) as bench:
         await bench.write("d/e/g", b"newer")
@@ -129,9 +131,9 @@ async def with_a_disk_that_is(disk: str) -> list[MemoryStore]:
     return [stores[0], backup if disk == "restored" else MemoryStore()]
 
 
-async def empty_beside_full() -> list[MemoryStore]:
-    """Two disks in their first use: a person has filled the first one by hand."""
-    (full_one, _), new = await full(2), disks(2)
+async def populated_and_empty() -> list[MemoryStore]:
+    """Return two stores after their first use, of which the first was populated out of band."""
+    (full_one, _), new = await populated(2), disks(2)
     for inode in full_one.inodes.values():
         inode.xattrs = {key: value for key, value in inode.xattrs.items() if not key.startswith("trusted.afr.")}
     new[0] = full_one
@@ -140,21 +142,21 @@ async def empty_beside_full() -> list[MemoryStore]:
     return new
 
 
-# --- while programs run ----------------------------------------------------------------------------------------------
+# --- with running clients ---------------------------------------------------------------------------------------------
 
 
-async def half_filled(count: int = 2) -> list[MemoryStore]:
+async def half_resynced(count: int = 2) -> list[MemoryStore]:
     """The last disk was replaced, and has some of its files."""
-    stores = await full(count)
+    stores = await populated(count)
     stores[-1] = MemoryStore()
-    assert await filled_until_killed(stores, f"b{count - 1}", steps=25)
-    assert marked(stores[-1])
+    assert await resync_until_killed(stores, f"b{count - 1}", steps=25)
+    assert is_resyncing(stores[-1])
     assert Memory("m", store=stores[-1]).image()
     return stores
 
 
-async def test_a_mirror_stops_when_the_last_whole_copy_goes_and_goes_on_when_it_is_back() -> None:
-    async with mirror_of_stores(await half_filled()) as bench:
+async def test_mirror_is_down_while_last_complete_replica_is_offline() -> None:
+    async with mirror_of_stores(await half_resynced()) as bench:
         with bench.without(0):
             assert bench.top.state is State.DOWN
             assert afr_of(bench).replicas.members.quarantined == {1}
@@ -168,8 +170,8 @@ async def test_a_mirror_stops_when_the_last_whole_copy_goes_and_goes_on_when_it_
 
 
 @pytest.mark.parametrize("quorum", ["auto", "none"])
-async def test_one_whole_copy_of_three_is_enough_beside_one_that_is_being_filled(quorum: str) -> None:
-    stores = await half_filled(3)
+async def test_one_complete_replica_suffices_while_another_resyncs(quorum: str) -> None:
+    stores = await half_resynced(3)
     for off in (0, 1):
         async with mirror_of_stores(copied(stores), off=[off], quorum_type=quorum) as bench:
             assert await bench.read("d/e/g") == b"whole"
@@ -178,9 +180,9 @@ async def test_one_whole_copy_of_three_is_enough_beside_one_that_is_being_filled
         assert rejected(afr_of(bench)) == {"b2": Reject.INCOMPLETE}
 
 
-async def test_a_new_disk_and_a_stale_copy_are_no_quorum_for_old_bytes() -> None:
-    """Of three copies the first missed a write. Then the disk of the third was lost, and the second is away."""
-    stores = await full(3)
+async def test_new_and_stale_replicas_together_serve_no_stale_data() -> None:
+    """The first replica missed a write. Then the third lost its disk, and the second went offline."""
+    stores = await populated(3)
     async with mirror_of_stores(stores, off=[0]) as bench:
         await bench.write("d/f", b"newest")
     stores[2] = MemoryStore()
@@ -190,16 +192,16 @@ async def test_a_new_disk_and_a_stale_copy_are_no_quorum_for_old_bytes() -> None
             assert await bench.read("d/f") == b"newest"
 
 
-async def test_a_copy_is_complete_though_another_one_is_still_away() -> None:
-    stores = await half_filled(3)
+async def test_resync_completes_while_third_replica_is_offline() -> None:
+    stores = await half_resynced(3)
     async with mirror_of_stores(stores, off=[0]) as bench:
         assert not (await afr_of(bench).heal()).split_brain
-    assert not marked(stores[2])
+    assert not is_resyncing(stores[2])
 
 
-async def test_another_program_hears_that_a_copy_is_being_filled() -> None:
-    """The copy took part before, as a person had filled the other one by hand."""
-    stores = await empty_beside_full()
+async def test_second_client_learns_that_replica_is_resyncing() -> None:
+    """The replica was already active, because the other one was populated out of band."""
+    stores = await populated_and_empty()
     async with mirror_of_stores(stores) as one, mirror_of_stores(stores) as other:
         await afr_of(one).accept("b1")
         other.switches[0].turn(False)
@@ -210,47 +212,47 @@ async def test_another_program_hears_that_a_copy_is_being_filled() -> None:
         assert await other.read("d/e/g") == b"whole"
 
 
-async def test_two_programs_may_complete_one_copy() -> None:
-    """`volgraph accept` beside `volgraph keep`: the second one to end finds nothing left to do."""
-    stores = await half_filled()
+async def test_two_clients_can_complete_the_same_resync() -> None:
+    """As with `volgraph accept` during `volgraph keep`: the second to finish has nothing left to do."""
+    stores = await half_resynced()
     async with mirror_of_stores(stores) as one, mirror_of_stores(stores) as other:
         assert (await afr_of(one).heal()).clean
-        assert afr_of(other).replicas.resyncing == {1}, "it has not heard of that yet"
+        assert afr_of(other).replicas.resyncing == {1}, "its view must still be outdated"
         assert (await afr_of(other).heal()).clean
         assert not afr_of(other).replicas.resyncing
-    assert not marked(stores[1])
+    assert not is_resyncing(stores[1])
 
 
-async def test_the_healer_completes_a_copy_by_itself() -> None:
-    stores = await half_filled()
+async def test_background_healer_completes_resync() -> None:
+    stores = await half_resynced()
     async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
         await afr_of(bench).crawler.rest()
-        assert not marked(stores[1])
+        assert not is_resyncing(stores[1])
         assert bench.images_equal()
 
 
-async def test_a_person_is_told_if_the_heal_that_fills_a_copy_was_broken_off() -> None:
-    async with mirror_of_stores(await half_filled()) as bench:
-        assert await advice(afr_of(bench)) == [("resyncing", "heal")]
+async def test_interrupted_resync_is_reported_with_heal_hint() -> None:
+    async with mirror_of_stores(await half_resynced()) as bench:
+        assert await remedies(afr_of(bench)) == [("resyncing", "heal")]
         assert (await afr_of(bench).heal()).clean
-        assert await advice(afr_of(bench)) == []
+        assert await remedies(afr_of(bench)) == []
 
 
-async def test_a_person_is_told_if_an_acceptance_was_broken_off() -> None:
-    stores = await empty_beside_full()
-    assert await filled_until_killed(stores, "b1", steps=2)
+async def test_interrupted_accept_is_reported_with_accept_hint() -> None:
+    stores = await populated_and_empty()
+    assert await resync_until_killed(stores, "b1", steps=2)
     async with mirror_of_stores(stores) as bench:
         assert (await afr_of(bench).heal()).clean
-        assert await advice(afr_of(bench)) == [("resyncing", "accept b1")]
+        assert await remedies(afr_of(bench)) == [("resyncing", "accept b1")]
         await afr_of(bench).accept("b1")
         assert (await afr_of(bench).heal()).clean
-        assert await advice(afr_of(bench)) == []
+        assert await remedies(afr_of(bench)) == []
         assert bench.images_equal()
 
 
 @pytest.mark.both_loops
-async def test_the_last_whole_copy_is_waited_for_however_slow_it_is() -> None:
-    async with mirror_of_stores(await half_filled(), laggard_timeout=0.01) as bench:
+async def test_last_complete_replica_is_never_dropped_as_straggler() -> None:
+    async with mirror_of_stores(await half_resynced(), laggard_timeout=0.01) as bench:
         gate = Gate(bench.switches[0], "lookup")
         async with gate.holding(bench.find, "d"):
             await anyio.sleep(0.05)
@@ -258,15 +260,15 @@ async def test_the_last_whole_copy_is_waited_for_however_slow_it_is() -> None:
             gate.open()
 
 
-async def test_applications_neither_see_nor_remove_the_mark() -> None:
-    async with mirror_of_stores(await half_filled()) as bench:
-        assert MARK not in (await bench.top.getxattr(bench.call, ROOT_LOC, None)).values
+async def test_resync_xattr_is_hidden_and_cannot_be_removed() -> None:
+    async with mirror_of_stores(await half_resynced()) as bench:
+        assert RESYNC_KEY not in (await bench.top.getxattr(bench.call, ROOT_LOC, None)).values
         with pytest.raises(PermissionError):
-            await bench.top.removexattr(bench.call, ROOT_LOC, MARK)
+            await bench.top.removexattr(bench.call, ROOT_LOC, RESYNC_KEY)
 
 
-async def test_a_copy_that_is_not_complete_fills_no_other() -> None:
-    stores = await half_filled()
+async def test_accept_fails_when_no_other_replica_is_complete() -> None:
+    stores = await half_resynced()
     async with mirror_of_stores(stores) as bench:
         with pytest.raises(OSError, match="no other replica is complete"):
             await afr_of(bench).accept("b0")
@@ -276,7 +278,7 @@ async def test_a_copy_that_is_not_complete_fills_no_other() -> None:
 
 
 @pytest.mark.parametrize("kind", ["mirrors", "unifies"])
-async def test_a_cluster_that_is_being_filled_does_not_serve_alone_either(kind: str) -> None:
+async def test_resyncing_cluster_child_does_not_serve_alone(kind: str) -> None:
     def top(stores: Sequence[MemoryStore]) -> Afr:
         bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
         if kind == "mirrors":
@@ -305,19 +307,19 @@ async def test_a_cluster_that_is_being_filled_does_not_serve_alone_either(kind: 
             assert (await afr.heal()).clean
 
 
-async def test_a_copy_that_has_its_files_is_not_filled_anew() -> None:
-    """If the heal is cut off, and the other disk then goes, they can be read."""
+async def test_accepting_complete_replica_starts_no_resync() -> None:
+    """Its files stay readable if the heal is interrupted and the other disk then fails."""
     stores = await used(2)
     async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b1")
-    assert not marked(stores[1])
+    assert not is_resyncing(stores[1])
     async with mirror_of_stores(stores, off=[0]) as bench:
         assert await bench.read("d/f") == b"precious"
 
 
-async def test_a_file_that_was_replaced_during_the_filling_leaves_no_other_version() -> None:
+async def test_file_replaced_during_resync_leaves_no_conflict_copy() -> None:
     """The new disk misses two saves, gets the file of that time, and misses the next save."""
-    stores = await full(2)
+    stores = await populated(2)
     stores[1] = MemoryStore()
 
     async def save(data: bytes) -> None:
@@ -343,17 +345,17 @@ async def test_a_file_that_was_replaced_during_the_filling_leaves_no_other_versi
 
 
 @pytest.mark.both_loops
-async def test_a_name_that_is_made_between_two_listings_is_no_difference() -> None:
-    stores = await full(2)
+async def test_entry_created_during_diagnosis_is_not_reported_as_difference() -> None:
+    stores = await populated(2)
     async with mirror_of_stores(stores) as bench, anyio.create_task_group() as group:
-        gate, told = Gate(bench.switches[1], "opendir"), []
+        gate, reported = Gate(bench.switches[1], "opendir"), []
 
-        async def ask() -> None:
-            told.append(await advice(afr_of(bench)))
+        async def diagnose() -> None:
+            reported.append(await remedies(afr_of(bench)))
 
-        group.start_soon(ask)
+        group.start_soon(diagnose)
         await gate.arrival()
         await bench.write("new", b"new")
         gate.open()
         await anyio.wait_all_tasks_blocked()
-    assert told == [[]]
+    assert reported == [[]]

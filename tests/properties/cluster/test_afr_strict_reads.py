@@ -1,4 +1,4 @@
-"""With strict-reads nothing that was read once is unread, whoever reads, and whichever copies it reaches."""
+"""With `strict-reads`, reads are monotonic across all clients, whichever replicas each one reaches."""
 
 from __future__ import annotations
 
@@ -22,8 +22,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 PAIRS = list(combinations(range(3), 2))
 
 
-async def test_a_copy_that_another_client_has_left_behind_is_not_read() -> None:
-    """F50."""
+async def test_strict_read_avoids_replica_that_missed_another_clients_write() -> None:
     async with clients(read_subvolume="b1", strict_reads=True, quorum_type="none") as (writer, reader):
         await writer.write("f", b"old")
         fd = await reader.open("f")
@@ -35,7 +34,7 @@ async def test_a_copy_that_another_client_has_left_behind_is_not_read() -> None:
 
 
 async def listed(reader: Bench, size: int = 1 << 16) -> dict[bytes, Iatt | None]:
-    """The entries of the root, in pieces of at most so many bytes."""
+    """Return the entries of the root, read in pages of at most `size` bytes."""
     fd, found, offset = Fd(ROOT_GFID, is_dir=True), dict[bytes, Iatt | None](), 0
     await reader.top.opendir(reader.call, Loc(ROOT_GFID), fd)
     while True:
@@ -46,8 +45,8 @@ async def listed(reader: Bench, size: int = 1 << 16) -> dict[bytes, Iatt | None]
         offset = page.entries[-1].offset
 
 
-async def test_a_listing_tells_no_size_of_a_copy_that_another_client_has_left_behind() -> None:
-    """It tells none at all, so the caller looks the names up."""
+async def test_strict_listing_returns_no_stale_attributes() -> None:
+    """It returns no attributes at all, so the caller looks up each entry."""
     async with clients(copies=3, read_subvolume="b1", strict_reads=True) as (writer, reader):
         await writer.write("f", b"old")
         assert (await reader.find("f")).size == 3
@@ -58,7 +57,7 @@ async def test_a_listing_tells_no_size_of_a_copy_that_another_client_has_left_be
         assert (await reader.find("f")).size == 5
 
 
-async def test_a_name_that_only_a_minority_has_is_listed_on_no_page() -> None:
+async def test_strict_listing_omits_entry_held_by_a_minority() -> None:
     async with mirror(3, strict_reads=True, read_subvolume="b1") as bench:
         names = {b"file-%d" % number for number in range(9)}
         for name in sorted(names):
@@ -69,8 +68,8 @@ async def test_a_name_that_only_a_minority_has_is_listed_on_no_page() -> None:
             assert (await listed(bench, size)).keys() == names
 
 
-async def test_without_strict_reads_that_copy_may_be_read() -> None:
-    """So that the test above shows something."""
+async def test_default_read_may_return_stale_data() -> None:
+    """The control for the first test in this module."""
     async with clients(read_subvolume="b1", quorum_type="none") as (writer, reader):
         await writer.write("f", b"old")
         fd = await reader.open("f")
@@ -85,31 +84,31 @@ async def contents(reader: Bench) -> object:
     return await reader.read("f")
 
 
-async def size_at_the_name(reader: Bench) -> object:
+async def lookup_size(reader: Bench) -> object:
     return (await reader.find("f")).size
 
 
-async def size_of_the_object(reader: Bench) -> object:
+async def stat_size(reader: Bench) -> object:
     return (await reader.top.stat(reader.call, Loc((await reader.find("f")).gfid))).iatt.size
 
 
-async def size_of_the_open_file(reader: Bench) -> object:
+async def fstat_size(reader: Bench) -> object:
     return (await reader.top.fstat(reader.call, await reader.open("f"))).iatt.size
 
 
 @pytest.mark.parametrize(
-    ("look", "text"),
+    ("observe", "text"),
     [
         (contents, b"new"),
         (contents, b"newer"),
-        (size_at_the_name, b"newer"),
-        (size_of_the_object, b"newer"),
-        (size_of_the_open_file, b"newer"),
+        (lookup_size, b"newer"),
+        (stat_size, b"newer"),
+        (fstat_size, b"newer"),
     ],
 )
 @pytest.mark.parametrize("reached", range(3))
-async def test_a_write_that_failed_is_seen_by_all_readers_or_by_none(
-    reached: int, look: Callable[[Bench], Awaitable[object]], text: bytes
+async def test_failed_write_is_visible_to_all_readers_or_none(
+    reached: int, observe: Callable[[Bench], Awaitable[object]], text: bytes
 ) -> None:
     """monotonic-reads: the write reached one replica, and successive readers each reach a different pair."""
     for order in permutations(PAIRS):
@@ -127,22 +126,22 @@ async def test_a_write_that_failed_is_seen_by_all_readers_or_by_none(
             for reader, pair in zip(readers, order, strict=True):
                 for number in set(range(3)) - set(pair):
                     reader.switches[number].turn(False)
-                with suppress(OSError):  # better than a guess
-                    seen.append(await look(reader))
+                with suppress(OSError):  # an error is allowed
+                    seen.append(await observe(reader))
             readers[0].switches[({0, 1, 2} - set(order[0])).pop()].turn(True)
-            seen.append(await look(readers[0]))
+            seen.append(await observe(readers[0]))
 
             assert len(set(seen)) == 1
 
 
 @pytest.mark.parametrize("attributes", [True, False])
-async def test_a_write_that_begins_after_the_copies_were_asked_is_seen_by_all_readers_or_by_none(
+async def test_failed_write_racing_with_read_keeps_reads_monotonic(
     attributes: bool,
 ) -> None:
     """monotonic-reads: the write fails on the heal sources just before the reader asks the other replica."""
     async with clients(3, copies=3, strict_reads=True, read_subvolume="b2") as (writer, early, late):
         await writer.write("f", b"old")
-        fd, theirs = await writer.open("f"), await early.open("f")
+        fd, reader_fd = await writer.open("f"), await early.open("f")
         for switch in writer.switches[:2]:
             switch.refuse = lambda name, args: fail(errno.ENOTCONN) if name == "writev" else None
         slow, relay = early.switches[2], early.switches[2].relay
@@ -162,13 +161,13 @@ async def test_a_write_that_begins_after_the_copies_were_asked_is_seen_by_all_re
 
         slow.relay = once  # type: ignore[method-assign]
         call = attrs.evolve(early.call, attributes=attributes)
-        seen = bytes((await early.top.readv(call, theirs, 9, 0)).data)
+        seen = bytes((await early.top.readv(call, reader_fd, 9, 0)).data)
 
         assert not writer.switches[0].on
         assert await late.read("f") == seen
 
 
-async def test_what_a_failed_write_has_left_is_healed_by_whoever_reads_it() -> None:
+async def test_strict_read_heals_leftovers_of_failed_write() -> None:
     async with mirror(3, strict_reads=True) as bench:
         await bench.write("f", b"old")
         fd = await bench.open("f")
@@ -185,16 +184,16 @@ async def test_what_a_failed_write_has_left_is_healed_by_whoever_reads_it() -> N
 
 
 @pytest.mark.both_loops
-async def test_a_change_under_way_is_waited_for() -> None:
+async def test_strict_read_waits_for_write_in_flight() -> None:
     async with clients(strict_reads=True, post_op_delay=3600) as (writer, reader):
         await writer.write("f", b"old")
-        theirs = await reader.open("f")
+        reader_fd = await reader.open("f")
         fd = await writer.open("f")
         gate = Gate(writer.switches[1], "writev")
         seen: list[bytes] = []
 
         async def read() -> None:
-            seen.append(bytes((await reader.top.readv(reader.call, theirs, 9, 0)).data))
+            seen.append(bytes((await reader.top.readv(reader.call, reader_fd, 9, 0)).data))
 
         with anyio.fail_after(5):
             async with gate.holding(writer.top.writev, writer.call, fd, b"new", 0) as group:
@@ -206,7 +205,7 @@ async def test_a_change_under_way_is_waited_for() -> None:
         assert seen == [b"new"]
 
 
-async def test_below_a_quorum_nothing_is_read() -> None:
+async def test_strict_read_fails_without_quorum() -> None:
     async with mirror(3, strict_reads=True) as bench:
         await bench.write("f", b"old")
         bench.switches[0].turn(False)
@@ -218,7 +217,7 @@ async def test_below_a_quorum_nothing_is_read() -> None:
         assert caught.value.errno == errno.ENOTCONN
 
 
-async def test_one_who_writes_reads_without_closing() -> None:
+async def test_writer_reads_own_data_without_ending_its_transaction() -> None:
     async with mirror(strict_reads=True, post_op_delay=3600) as bench:
         await bench.write("f", b"old")
         fd = await bench.open("f")
@@ -226,11 +225,11 @@ async def test_one_who_writes_reads_without_closing() -> None:
         began = [len(switch.seen) for switch in bench.switches]
 
         assert bytes((await bench.top.readv(bench.call, fd, 9, 0)).data) == b"new"
-        asked = [switch.seen[start:] for switch, start in zip(bench.switches, began, strict=True)]
-        assert sorted(asked) == [["lookup"], ["lookup", "readv"]]
+        fops = [switch.seen[start:] for switch, start in zip(bench.switches, began, strict=True)]
+        assert sorted(fops) == [["lookup"], ["lookup", "readv"]]
 
 
-async def test_names_are_those_that_a_quorum_holds_for_certain() -> None:
+async def test_clients_agree_on_entries_after_failed_create() -> None:
     async with clients(copies=3, strict_reads=True) as (writer, reader):
         await writer.mkdir("d")
         assert await reader.names("d") == []
@@ -240,7 +239,7 @@ async def test_names_are_those_that_a_quorum_holds_for_certain() -> None:
             await writer.create("d/f")
         reader.switches[0].turn(False)
         with pytest.raises(FileNotFoundError):
-            await reader.find("d/f")  # the two that are here are a quorum, and settle it
+            await reader.find("d/f")  # the two online replicas are a quorum, and decide the outcome
         reader.switches[0].turn(True)
         names = await reader.names("d")
 
@@ -256,7 +255,7 @@ async def exists(bench: Bench, path: str) -> bool:
     return True
 
 
-async def test_a_file_that_was_unlinked_while_open_is_read_on() -> None:
+async def test_unlinked_open_file_supports_strict_read_and_fstat() -> None:
     async with mirror(strict_reads=True) as bench:
         await bench.write("f", b"bytes")
         fd = await bench.open("f")
@@ -266,9 +265,8 @@ async def test_a_file_that_was_unlinked_while_open_is_read_on() -> None:
         assert bytes((await bench.top.readv(bench.call, fd, 9, 0)).data) == b"bytes"
 
 
-async def test_a_copy_that_stays_behind_keeps_no_reader_off() -> None:
-    """A full disk of three, or one that refuses to be healed: what it missed is on record, and two good copies are
-    enough."""
+async def test_permanently_stale_replica_does_not_block_strict_reads() -> None:
+    """One of three disks is full. Its missed changes are journaled, and two good replicas are enough."""
     async with mirror(3, strict_reads=True) as bench:
         bench.switches[2].refuse = lambda fop, args: fail(errno.ENOSPC) if fop == "writev" else None
         await bench.write("f", b"whole")
@@ -278,11 +276,11 @@ async def test_a_copy_that_stays_behind_keeps_no_reader_off() -> None:
         assert await listed(bench) != {}
 
 
-async def test_a_file_that_changes_during_every_retry_is_read_under_a_lock() -> None:
+async def test_continuously_changing_file_is_read_under_lock() -> None:
     """Each read is overtaken by a write that reaches only the replica being read, fails, and is undone by a heal."""
     async with clients(3, copies=3, strict_reads=True, read_subvolume="b2") as (writer, early, late):
         await writer.write("f", b"old")
-        fd, theirs = await writer.open("f"), await early.open("f")
+        fd, reader_fd = await writer.open("f"), await early.open("f")
         for switch in writer.switches[:2]:
             switch.refuse = lambda name, args: fail(errno.ENOTCONN) if name == "writev" else None
         relay = early.switches[2].relay
@@ -298,14 +296,14 @@ async def test_a_file_that_changes_during_every_retry_is_read_under_a_lock() -> 
             return after_a_failed_write(fop, *args)
 
         early.switches[2].relay = overtaken  # type: ignore[method-assign]
-        seen = bytes((await early.top.readv(early.call, theirs, 9, 0)).data)
+        seen = bytes((await early.top.readv(early.call, reader_fd, 9, 0)).data)
 
         assert seen == await late.read("f") == b"old"
         assert not locks_left(early)
 
 
 @pytest.mark.parametrize("error", [ReplicasDiffer("no quorum"), fail(errno.ESTALE)], ids=["failed write", "unlink"])
-async def test_a_read_starts_over_if_the_file_changed_just_before_its_lock(
+async def test_read_retries_if_file_changes_just_before_locking(
     error: OSError, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_changing = True

@@ -82,24 +82,24 @@ def counting_eio(refused):
         refused[-1] = True
 
 
-async def change(vol, model, chance):
-    path = chance.choice(PATHS + 3 * sorted(model))
+async def change(vol, model, rng):
+    path = rng.choice(PATHS + 3 * sorted(model))
     if path not in model:
-        await vol.write_bytes(path, data := chance.randbytes(4))
+        await vol.write_bytes(path, data := rng.randbytes(4))
         model[path] = data
-    elif chance.random() < 0.25:
+    elif rng.random() < 0.25:
         await vol.unlink(path)
         del model[path]
     else:
-        await vol.rename(path, new := chance.choice([each for each in PATHS if each != path]))
+        await vol.rename(path, new := rng.choice([each for each in PATHS if each != path]))
         model[new] = model.pop(path)
 
 
 @pytest.mark.parametrize("batch", soak_except(range(20), ci=[0]))
-async def test_answers_are_right_or_eio_when_outages_follow_without_a_heal(batch):
+async def test_reads_are_correct_or_eio_during_unhealed_rolling_outages(batch):
     refused = []
     for seed in range(100 * batch, 100 * batch + 100):
-        chance, model = random.Random(seed), {}
+        rng, model = random.Random(seed), {}
         links = [FaultInjector(name, [Memory(f"{name}-disk")]) for name in "abc"]
         async with volgraph.open(mirror("top", links, strict_reads=True)) as vol:
             await vol.mkdir("/d"), await vol.mkdir("/e")
@@ -108,9 +108,9 @@ async def test_answers_are_right_or_eio_when_outages_follow_without_a_heal(batch
                 await anyio.sleep(5)
                 offline.come_up()
                 await anyio.sleep(5)
-                (offline := chance.choice(links)).go_down()
+                (offline := rng.choice(links)).go_down()
                 with counting_eio(refused):
-                    await change(vol, model, chance)
+                    await change(vol, model, rng)
             for path in PATHS:
                 with counting_eio(refused):
                     assert (path[3:] in await vol.listdir(path[:2])) == (path in model), seed

@@ -13,7 +13,7 @@ from volgraph.testing import run
 
 @pytest.mark.parametrize("leaf", ["n00", "n01"])
 @pytest.mark.parametrize("other_leaf_fails", [False, True])
-def test_a_removal_that_only_one_leaf_journaled_is_applied(leaf, other_leaf_fails):
+def test_removal_journaled_by_only_one_leaf_is_applied(leaf, other_leaf_fails):
     """Site n1 is offline throughout. In site n0, one leaf misses the removals and is healed."""
 
     async def main():
@@ -45,7 +45,7 @@ def test_a_removal_that_only_one_leaf_journaled_is_applied(leaf, other_leaf_fail
     run(main, seed=1)
 
 
-def test_locks_are_released_below_an_inner_node_that_loses_its_quorum():
+def test_inner_mirror_releases_locks_when_it_loses_quorum():
     """The client cannot unlock through a node that is down, but the node's other leaf still holds the lock."""
 
     async def main():
@@ -64,7 +64,7 @@ def test_locks_are_released_below_an_inner_node_that_loses_its_quorum():
 
 
 @pytest.mark.parametrize("depth", [1, 2])
-def test_a_write_to_an_unlinked_file_does_not_restore_it_from_a_stale_replica(depth):
+def test_write_to_unlinked_file_does_not_resurrect_it(depth):
     """The file is open on n0 only, and unlinked on n1 only. So it no longer exists on any good replica."""
 
     async def main():
@@ -85,5 +85,5 @@ def test_a_write_to_an_unlinked_file_does_not_restore_it_from_a_stale_replica(de
 
 
 @pytest.mark.parametrize(("quorum", "decision"), [("auto", "accept"), ("none", "accept"), ("none", "forget")])
-def test_changes_that_only_a_lost_leaf_had_are_restored_from_another_site(quorum, decision):
+def test_lost_leaf_changes_are_restored_from_another_site(quorum, decision):
     scenarios.changes_that_only_a_lost_leaf_had_are_restored_from_another_site(quorum, decision)

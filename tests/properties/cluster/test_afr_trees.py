@@ -16,7 +16,7 @@ from volgraph.translators import Afr, Memory, Unify
 from volgraph.translators.common.missed_changes import expecting
 
 
-def test_closing_a_file_leaves_no_lock_on_an_inner_server():
+def test_close_leaves_no_lock_on_inner_servers():
     async def main():
         async with empty_tree() as tree:
             node = Memory("n0000")
@@ -32,7 +32,7 @@ def test_closing_a_file_leaves_no_lock_on_an_inner_server():
     run(main, seed=1)
 
 
-def test_a_release_does_not_overtake_an_unlock_on_an_older_server():
+def test_release_does_not_overtake_unlock_on_older_server():
     scenarios.a_release_does_not_overtake_an_unlock_on_an_older_server()
 
 
@@ -71,7 +71,7 @@ CHANGES = {
 
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("kind", SERVED)
-def test_a_served_volume_changes_only_the_object_that_the_caller_expects(kind, change):
+def test_served_volume_rejects_change_with_wrong_pre_image(kind, change):
     fop, names, right, wrong = CHANGES[change]
 
     async def main():
@@ -93,11 +93,11 @@ def test_a_served_volume_changes_only_the_object_that_the_caller_expects(kind, c
     run(main, seed=1)
 
 
-def test_a_subtree_that_missed_a_replacement_does_not_move_the_old_file():
+def test_subtree_that_missed_replacement_does_not_move_old_file():
     scenarios.a_subtree_that_missed_a_replacement_does_not_move_the_old_file()
 
 
-def test_a_subtree_that_missed_the_removal_of_a_hard_link_does_not_keep_both_names():
+def test_subtree_that_missed_unlink_keeps_no_extra_hard_link():
     async def main():
         async with served_tree(2, self_heal_daemon=False) as tree:
             vol = tree.vol
@@ -118,7 +118,7 @@ def test_a_subtree_that_missed_the_removal_of_a_hard_link_does_not_keep_both_nam
 
 
 @pytest.mark.parametrize("action", ["start", "status", "heal"])
-def test_the_cost_of_a_healthy_tree_does_not_grow_with_its_files(monkeypatch, action):
+def test_healthy_tree_cost_is_independent_of_file_count(monkeypatch, action):
     seen = record_fops(monkeypatch)
 
     async def fops_with(files):
@@ -141,7 +141,7 @@ def test_the_cost_of_a_healthy_tree_does_not_grow_with_its_files(monkeypatch, ac
     assert 0 < few == many
 
 
-def test_a_heal_finds_missed_writes_through_the_index_of_a_served_mirror():
+def test_heal_finds_missed_writes_through_served_mirror_index():
     scenarios.a_heal_finds_missed_writes_through_the_index_of_a_served_mirror()
 
 
@@ -165,16 +165,16 @@ def test_each_level_adds_the_same_number_of_fops(monkeypatch):
 
 
 @pytest.mark.parametrize("amount", [1, -1])
-def test_a_replica_that_misses_a_change_of_a_flag_is_healed(amount):
+def test_replica_that_misses_dirty_flag_update_is_healed(amount):
     scenarios.a_replica_that_misses_a_change_of_a_flag_is_healed(amount)
 
 
 @pytest.mark.parametrize("holder", range(3))
-def test_a_surplus_flag_on_one_replica_is_shown_and_can_be_removed(holder):
+def test_surplus_dirty_flag_is_visible_and_removable(holder):
     scenarios.a_surplus_flag_on_one_replica_is_shown_and_can_be_removed(holder)
 
 
-def test_a_flag_takes_a_transaction_on_bricks_of_glusterfs(monkeypatch):
+def test_dirty_flag_update_uses_transaction_on_glusterfs_bricks(monkeypatch):
     """Their counters wrap below zero, so the replicas must stay equal."""
     monkeypatch.setattr(Afr, "has_only_our_bricks", False)
 
@@ -191,20 +191,20 @@ def test_a_flag_takes_a_transaction_on_bricks_of_glusterfs(monkeypatch):
 
 
 @pytest.mark.parametrize("ahead", ["n00", "n01"])
-def test_an_inner_mirror_settles_an_unknown_outcome_before_the_mirror_above_heals(ahead):
+def test_inner_mirror_settles_unknown_outcome_before_outer_heal(ahead):
     scenarios.an_inner_mirror_settles_an_unknown_outcome_before_the_mirror_above_heals(ahead)
 
 
 @pytest.mark.parametrize("sites", [["n0"], ["n0", "n1"]])
-def test_what_a_served_mirror_lost_with_its_power_is_healed_from_above(sites):
+def test_outer_mirror_heals_power_loss_of_served_mirror(sites):
     scenarios.what_a_served_mirror_lost_with_its_power_is_healed_from_above(sites)
 
 
-def test_served_mirrors_that_all_lost_power_are_compared_only_after_each_has_healed_itself():
+def test_inner_mirrors_heal_before_outer_comparison_after_power_loss():
     scenarios.served_mirrors_that_all_lost_power_are_compared_only_after_each_has_healed_itself()
 
 
-def test_a_pair_whose_disks_lose_power_in_turn_recovers_without_an_operator():
+def test_pair_recovers_unattended_from_successive_power_losses():
     left, right = (afr(f"t{side}", brick(f"t{side}l"), brick(f"t{side}r"), quorum="none") for side in "lr")
     shape = afr("t", left, right, quorum="none")
     assert violations(simulate(shape, draw_workload(12, steps=12), draw_faults(12, shape, seconds=36), seed=1)) == []
@@ -212,5 +212,5 @@ def test_a_pair_whose_disks_lose_power_in_turn_recovers_without_an_operator():
 
 @pytest.mark.parametrize("served", [False, True])
 @pytest.mark.parametrize("last", [0, 1])
-def test_a_pair_whose_replicas_were_each_used_alone_does_not_look_restored(served, last):
+def test_pair_used_separately_is_not_mistaken_for_restored_backup(served, last):
     scenarios.a_pair_whose_replicas_were_each_used_alone_does_not_look_restored(served, last)

@@ -1,5 +1,7 @@
-"""Whatever is done to names in whatever order: a distribute shows what a single brick shows, and leaves its disks in
-order. And whatever one child refuses or one client leaves in the middle, a change has happened or has not."""
+"""Under random entry changes, distribute matches a single brick and keeps its on-disk invariants.
+
+A change that a child refuses, or that a client abandons, loses nothing.
+"""
 
 import pickle
 import re
@@ -24,7 +26,7 @@ STEPS = 150
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_names_change_as_on_one_brick(seed: int) -> None:
+async def test_random_entry_changes_match_single_brick(seed: int) -> None:
     ours, theirs = Random(seed), Random(seed)
     async with distributed() as bench, Graph(Memory("one")) as single:
         plain = Paths(single, single.top)
@@ -54,22 +56,24 @@ CHANGES: dict[str, Callable[[Bench, dict[str, str]], Awaitable[object]]] = {
 }
 
 
-async def filled(bench: Bench) -> dict[str, str]:
-    """Names by what is special of them."""
+async def populate(bench: Bench) -> dict[str, str]:
+    """Populate the volume, and return file names by their role."""
     on0, on1, on2 = [await bench.names_for(child) for child in range(3)]
     names = {"on0": next(on0), "on1": next(on1), "moved": next(on1), "new0": next(on0), "new2": next(on2)}
     for directory in ("d", "empty"):
         await bench.mkdir(directory)
-    came = next(on0)
-    for name in (names["on0"], names["on1"], came, "d/f"):
+    original = next(on0)
+    for name in (names["on0"], names["on1"], original, "d/f"):
         await bench.write(name, name.encode())
-    await bench.rename(came, names["moved"])
+    await bench.rename(original, names["moved"])
     return names
 
 
 def harmful(found: list[str]) -> list[str]:
-    """A link file that leads nowhere is in nobody's way. Nor is a file that was replaced, and whose child did not
-    remove it: the one on the child that the name is hashed to counts."""
+    """Drop the harmless violations: a dangling link file, and a replaced file that its child did not remove.
+
+    In the second case, the file on the hashed child is authoritative.
+    """
     return [line for line in found if not re.search(r"a file on \[(|\d, \d)\], with link files on", line)]
 
 
@@ -100,11 +104,11 @@ IN_CI = {
 @pytest.mark.parametrize(
     ("what", "fate"), soak_except(product(CHANGES, FATES), ci=[(what, fate) for fate in IN_CI for what in IN_CI[fate]])
 )
-async def test_a_change_that_fails_in_the_middle_has_happened_or_not(what: str, fate: str) -> None:
+async def test_failure_at_any_fop_of_change_loses_no_file(what: str, fate: str) -> None:
     at, problems = 0, []
     disks = [MemoryStore() for _ in range(3)]
     async with distributed(disks=disks) as bench:
-        names = await filled(bench)
+        names = await populate(bench)
         old = await bench.tree()
     prepared = pickle.dumps(disks)
     while True:
@@ -124,30 +128,29 @@ async def test_a_change_that_fails_in_the_middle_has_happened_or_not(what: str, 
             break
         problems.append((at, plan.seen[at], error, new, harmful(breaches(disks))))
         at += 1
-    for at, fop, error, new, wrong in problems:
+    for at, fop, error, new, violations in problems:
         assert is_between(old, new, expected), (at, fop, error)
         assert error is not None or new == expected, (at, fop)
-        assert not wrong, (at, fop, error)
+        assert not violations, (at, fop, error)
 
 
 def is_between(old: dict[str, object], new: dict[str, object], expected: dict[str, object]) -> bool:
-    """For a moment a file that is renamed has both names, and an empty directory that is replaced is gone."""
+    """Allow the intermediate states: a renamed file has both names, or a replaced empty directory is gone."""
     both = old.items() | expected.items()
     lost = {path for path, text in (old.items() & expected.items()) - new.items() if text is not None}
     files = {text for text in old.values() if text is not None} & set(expected.values())
     return new.items() <= both and not lost and files <= set(new.values())
 
 
-async def test_directories_on_a_disk_are_taken_up_again(tmp_path: Path) -> None:
-    """storage/posix in place of the bricks in memory, and a new client in the middle."""
-    folders = [tmp_path / f"b{number}" for number in range(3)]
-    for folder in folders:
-        folder.mkdir()
+async def test_posix_bricks_match_single_brick_across_restart(tmp_path: Path) -> None:
+    directories = [tmp_path / f"b{number}" for number in range(3)]
+    for directory in directories:
+        directory.mkdir()
     ours, theirs = Random(1), Random(1)
     async with Graph(Memory("one")) as single:
         plain = Paths(single, single.top)
         for _ in range(2):
-            bricks = [Posix(folder.name, directory=str(folder)) for folder in folders]
+            bricks = [Posix(directory.name, directory=str(directory)) for directory in directories]
             async with Graph(Distribute("dht", bricks)) as graph:
                 spread = Paths(graph, graph.top)
                 for number in range(80):

@@ -1,4 +1,4 @@
-"""Two clients change the same names of the same bricks at the same time. Each brick answers late, and in any order."""
+"""Two clients change the same entries concurrently. The bricks reply late and in any order."""
 
 import errno
 from collections.abc import Awaitable, Callable
@@ -21,8 +21,8 @@ from volgraph.translators.storage.memory import MemoryStore
 pytestmark = pytest.mark.anyio
 
 STEPS = 60
-FEW = ["a", "b", "c", "d", "e", "d/a", "d/b", "e/a"]
-"""So few names that the clients meet all the time."""
+PATHS = ["a", "b", "c", "d", "e", "d/a", "d/b", "e/a"]
+"""Few paths, so that the clients collide often."""
 EXPECTED = {
     *(errno.ENOENT, errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR, errno.EISDIR, errno.EINVAL, errno.ESTALE),
     *(errno.EPERM, errno.EBUSY, errno.ELOOP),
@@ -38,7 +38,7 @@ class Clients(Translator):
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("seed", range(20))
-async def test_the_bricks_stay_in_order(seed: int) -> None:
+async def test_concurrent_entry_changes_keep_bricks_consistent(seed: int) -> None:
     disks = [MemoryStore() for _ in range(3)]
     gates = [Gate(f"c{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(disks)]
     clients = [Distribute(f"client{number}", gates) for number in range(2)]
@@ -49,9 +49,9 @@ async def test_the_bricks_stay_in_order(seed: int) -> None:
         for number, gate in enumerate(gates):
             gate.dither = Random(seed * 10 + number)
 
-        async def work(paths: Paths, chance: Random) -> None:
+        async def work(paths: Paths, rng: Random) -> None:
             for number in range(STEPS):
-                failed = await step(chance, paths, number, FEW)
+                failed = await step(rng, paths, number, PATHS)
                 assert failed is None or failed in EXPECTED, errno.errorcode[failed or 0]
 
         with anyio.fail_after(60):
@@ -63,15 +63,17 @@ async def test_the_bricks_stay_in_order(seed: int) -> None:
         first = await sides[0].tree()
         assert await sides[1].tree() == first
         assert await sides[0].tree() == first
-        lost_links = "a file on [], with link files on"  # they are in nobody's way
+        lost_links = "a file on [], with link files on"  # dangling link files are harmless
         assert not [line for line in breaches(disks) if lost_links not in line]
 
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("seed", range(8))
-async def test_who_removes_a_name_removes_one_file(seed: int) -> None:
-    """Never also the one that another client has made there since. Some have a link file at the name: they are hard
-    links of files of all children."""
+async def test_concurrent_unlink_removes_at_most_one_file(seed: int) -> None:
+    """It must not also remove a file that another client has created there since.
+
+    Some of the entries have link files, because they are hard links to files on other children.
+    """
     disks = [MemoryStore() for _ in range(3)]
     gates = [Gate(f"c{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(disks)]
     clients = [Distribute(f"client{number}", gates) for number in range(3)]
@@ -81,13 +83,13 @@ async def test_who_removes_a_name_removes_one_file(seed: int) -> None:
             await sides[0].write(f"source{number}", b"")
         for number, gate in enumerate(gates):
             gate.dither = Random(seed * 10 + number)
-        there = 0
+        net_created = 0
 
-        async def work(paths: Paths, chance: Random) -> None:
-            nonlocal there
+        async def work(paths: Paths, rng: Random) -> None:
+            nonlocal net_created
             for _ in range(40):
-                source = f"source{chance.randrange(6)}"
-                change, by = chance.choice(
+                source = f"source{rng.randrange(6)}"
+                change, by = rng.choice(
                     [
                         (lambda: paths.unlink("name"), -1),
                         (lambda: paths.unlink("name"), -1),
@@ -96,19 +98,19 @@ async def test_who_removes_a_name_removes_one_file(seed: int) -> None:
                     ]
                 )
                 if await error_of(change()) is None:
-                    there += by
+                    net_created += by
 
         async with anyio.create_task_group() as tasks:
             for number, paths in enumerate(sides):
                 tasks.start_soon(work, paths, Random(seed * 100 + number))
         for gate in gates:
             gate.dither = None
-        assert there <= ("name" in await sides[0].entries())
+        assert net_created <= ("name" in await sides[0].entries())
 
 
 @attrs.define(eq=False)
-class SlowToRemove(Gate):
-    """Another client gets far while this child removes something."""
+class DelayedUnlink(Gate):
+    """Runs `meanwhile` before it forwards the next unlink."""
 
     meanwhile: Callable[[], Awaitable[object]] | None = None
 
@@ -123,9 +125,9 @@ class SlowToRemove(Gate):
 
 
 @pytest.mark.both_loops
-async def test_a_file_that_is_made_while_the_old_one_is_removed_stays() -> None:
-    """The link file of the old one goes last."""
-    gates = [SlowToRemove(f"c{number}", (Memory(f"m{number}"),)) for number in range(3)]
+async def test_file_created_during_unlink_of_predecessor_survives() -> None:
+    """The old file's link file is removed last."""
+    gates = [DelayedUnlink(f"c{number}", (Memory(f"m{number}"),)) for number in range(3)]
     clients = [Distribute(f"client{number}", gates) for number in range(2)]
     async with Graph(Clients("both", clients)) as graph:
         one, other = [Paths(graph, client) for client in clients]
@@ -141,7 +143,7 @@ async def test_a_file_that_is_made_while_the_old_one_is_removed_stays() -> None:
             hashed = await child_for_new(clients[0].dht, await one.loc(name))
             if hashed is await child_for_new(clients[0].dht, await one.loc("old")):
                 continue
-            assert isinstance(hashed, SlowToRemove)
+            assert isinstance(hashed, DelayedUnlink)
             hashed.meanwhile = make
             await one.unlink(name)
             await made.wait()

@@ -3,8 +3,8 @@
 A change is run once to count its fops. Then it is run once for each fop and each way to fail. After each run, a new
 client looks at the volume on the same disks, and the disks are scanned (unify-placement).
 
-A program that has the disks to itself does with fewer fops, and writes down elsewhere what it is about to do. So all is
-tried with `shared` disks, too, and what either leaves is looked at by the other.
+A client with exclusive access needs fewer fops, and stores its intents elsewhere. So each case also runs with `shared`
+disks, and each mode recovers the state that the other leaves.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.anyio
 
 @pytest.fixture(scope="module", params=["asyncio"])
 def anyio_backend(request: pytest.FixtureRequest) -> str:
-    """One loop is enough: nothing here runs at the same time as anything else."""
+    """One event loop is enough, because nothing here is concurrent."""
     return str(request.param)
 
 
@@ -47,7 +47,7 @@ async def one_file(bench: Bench) -> None:
 
 
 async def two_files(bench: Bench) -> None:
-    """On two children."""
+    """Create one file on each child."""
     await bench.write("a", b"A")
     await bench.write("b", b"B")
 
@@ -106,7 +106,7 @@ SETTLED = ("create", "unlink", "link", "rename", "rename-over-other-child", "ren
 EACH_KIND = ("create", "mkdir", "unlink", "rmdir", "rename-over-other-child", "rename-directory")
 FATES = ("refuse", "lose", "down", "die")
 PREPARED: dict[str, tuple[bytes, Tree]] = {}
-"""By change, the disks and the tree before it. They are made once, as a change is run some hundred times."""
+"""The initial disks and tree of each change, cached because a change runs hundreds of times."""
 
 
 def changes(*, exclusive: Iterable[str], shared: Iterable[str], among: Iterable[str] = CHANGES) -> pytest.MarkDecorator:
@@ -115,7 +115,7 @@ def changes(*, exclusive: Iterable[str], shared: Iterable[str], among: Iterable[
     return pytest.mark.parametrize(("change", "shared"), soak_except(product(among, [False, True]), ci=in_ci))
 
 
-async def seen_afterwards(disks: Disks, shared: bool = False) -> Tree:
+async def recovered_tree(disks: Disks, shared: bool = False) -> Tree:
     """The tree that a new client sees."""
     async with unified(disks=disks, plan=Plan(shared=shared)) as bench:
         tree = await bench.tree()
@@ -147,10 +147,10 @@ async def run(change: str, plan: Plan) -> tuple[Disks, Tree, OSError | None]:
 
 
 @changes(exclusive=CHANGES, shared=EACH_KIND)
-async def test_a_failure_at_any_fop_leaves_the_tree_before_or_after(change: str, shared: bool) -> None:
+async def test_entry_change_is_atomic_under_failure_at_any_fop(change: str, shared: bool) -> None:
     plan = Plan(shared=shared)
     disks, before, error = await run(change, plan)
-    after, fops = await seen_afterwards(disks, not shared), len(plan.seen)
+    after, fops = await recovered_tree(disks, not shared), len(plan.seen)
     assert (after == before) == (error is not None) or change in ("create-over", "rename-linked-onto-itself")
     assert fops > (3 if shared else 1)
 
@@ -158,58 +158,58 @@ async def test_a_failure_at_any_fop_leaves_the_tree_before_or_after(change: str,
         for at in range(fops):
             plan = Plan(at, fate, shared=shared)
             disks, _, failed = await run(change, plan)
-            found = await seen_afterwards(disks, not shared)
-            struck = plan.seen[at]
-            assert found in (before, after), (fate, at, struck, failed)
+            found = await recovered_tree(disks, not shared)
+            failed_fop = plan.seen[at]
+            assert found in (before, after), (fate, at, failed_fop, failed)
             if failed is None and error is None:
-                assert found == after, (fate, at, struck, "a change that was reported done must be there")
+                assert found == after, (fate, at, failed_fop, "an acknowledged change was lost")
 
 
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("change", CHANGES)
-async def test_a_change_that_nothing_disturbs_leaves_no_intent(change: str, shared: bool) -> None:
+async def test_change_without_faults_leaves_no_intent(change: str, shared: bool) -> None:
     disks, _, _ = await run(change, Plan(shared=shared))
     assert breaches(disks) == []
 
 
 @changes(exclusive=EACH_KIND, shared=["link", "rename-directory-over"])
-async def test_a_change_that_failed_can_be_done_again(change: str, shared: bool) -> None:
+async def test_interrupted_change_can_be_retried(change: str, shared: bool) -> None:
     plan = Plan(shared=shared)
     disks, _, error = await run(change, plan)
-    after, fops = await seen_afterwards(disks), len(plan.seen)
+    after, fops = await recovered_tree(disks), len(plan.seen)
     for at in range(fops):
         disks, _, _ = await run(change, Plan(at, "die", shared=shared))
         async with unified(disks=disks) as bench:
             again = await error_of(CHANGES[change][1](bench))
         done = errno.ENOENT if change.startswith(("rename", "rm", "unlink")) else errno.EEXIST
         assert again in (None, done, error and error.errno), at
-        assert await seen_afterwards(disks) == after, at
+        assert await recovered_tree(disks) == after, at
 
 
 @changes(exclusive=["rename-over-other-child"], shared=["link"], among=SETTLED)
-async def test_settling_may_be_cut_short_too(change: str, shared: bool) -> None:
+async def test_change_stays_atomic_when_recovery_is_also_interrupted(change: str, shared: bool) -> None:
     """The client dies at each fop of the change, and the next client at each fop of the recovery."""
     plan = Plan(shared=shared)
     disks, before, _ = await run(change, plan)
-    after, fops = await seen_afterwards(disks), len(plan.seen)
+    after, fops = await recovered_tree(disks), len(plan.seen)
     for at in range(fops):
         for second in range(120):
             disks, _, _ = await run(change, Plan(at, "die", shared=shared))
             cut = Plan(second, "die", shared=shared)
             async with unified(disks=disks, plan=cut) as bench:
                 assert await error_of(bench.tree()) in (None, errno.ENOTCONN)
-            assert await seen_afterwards(disks) in (before, after), (at, second)
+            assert await recovered_tree(disks) in (before, after), (at, second)
             if not cut.dead:
                 break
         else:
-            pytest.fail("settling takes more steps than this test cuts")
+            pytest.fail("recovery takes more fops than this test covers")
 
 
 @changes(exclusive=["link", "rename-directory-over"], shared=EACH_KIND)
-async def test_the_same_client_goes_on_when_the_node_that_went_down_is_back(change: str, shared: bool) -> None:
+async def test_same_client_recovers_when_failed_node_returns(change: str, shared: bool) -> None:
     plan = Plan(shared=shared)
     disks, before, _ = await run(change, plan)
-    after, fops = await seen_afterwards(disks), len(plan.seen)
+    after, fops = await recovered_tree(disks), len(plan.seen)
     prepare, step = CHANGES[change]
     for at in range(fops):
         disks, plan = Disks.blank(2), Plan(at, "down", armed=False, shared=shared)
@@ -227,7 +227,7 @@ async def test_the_same_client_goes_on_when_the_node_that_went_down_is_back(chan
         assert breaches(disks) == [], at
 
 
-async def test_an_object_bears_one_intent_at_a_time() -> None:
+async def test_object_carries_at_most_one_intent() -> None:
     async with unified() as bench:
         await bench.write("a", b"A")
         gfid = (await bench.find("a")).gfid
@@ -238,7 +238,7 @@ async def test_an_object_bears_one_intent_at_a_time() -> None:
         assert caught.value.intent == first
 
 
-async def test_an_intent_that_was_settled_meanwhile_is_left_alone_and_so_is_a_newer_one() -> None:
+async def test_settling_obsolete_intent_leaves_newer_intent_intact() -> None:
     async with unified() as bench:
         await bench.write("a", b"A")
         gfid = (await bench.find("a")).gfid
@@ -254,20 +254,20 @@ async def test_an_intent_that_was_settled_meanwhile_is_left_alone_and_so_is_a_ne
     names=st.tuples(st.binary(min_size=1, max_size=255), st.binary(max_size=255)),
     gfids=st.tuples(*[st.binary(min_size=16, max_size=16).map(Gfid)] * 3),
 )
-def test_an_intent_reads_back_as_it_was_written(names: tuple[bytes, bytes], gfids: tuple[Gfid, Gfid, Gfid]) -> None:
+def test_intent_encoding_round_trips(names: tuple[bytes, bytes], gfids: tuple[Gfid, Gfid, Gfid]) -> None:
     intent = Intent(gfids[0], names[0], gfids[1], names[1], gfids[2])
     assert Intent.decode(intent.encode()) == intent
 
 
 @given(raw=st.binary(max_size=80))
-def test_any_bytes_are_an_intent_or_eio(raw: bytes) -> None:
+def test_arbitrary_bytes_decode_as_intent_or_raise_eio(raw: bytes) -> None:
     try:
         assert Intent.decode(raw).encode() == raw
     except OSError as error:
         assert error.errno == errno.EIO  # noqa: PT017 (one of two outcomes)
 
 
-async def test_a_mode_that_the_holder_refuses_does_not_show() -> None:
+async def test_chmod_refused_by_holder_leaves_mode_unchanged() -> None:
     async with unified() as bench:
         await bench.write("a", b"A")
         bench.plan.seen.clear()
@@ -279,7 +279,7 @@ async def test_a_mode_that_the_holder_refuses_does_not_show() -> None:
 
 
 @pytest.mark.parametrize("length", [256, 70_000])
-async def test_a_name_that_is_too_long_is_refused_and_leaves_no_intent(length: int) -> None:
+async def test_overlong_name_is_refused_and_leaves_no_intent(length: int) -> None:
     name = "x" * length
     async with unified() as bench:
         await bench.write("a", b"A")

@@ -1,4 +1,4 @@
-"""A program works on random files while a mover carries these from disk to disk. A dictionary says what is right."""
+"""A client changes random files while another drains the disks. A dictionary is the model."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimClock, simulated
 
 STEPS = 60
-FOLDERS = ("", "x/", "y/")
+DIRECTORIES = ("", "x/", "y/")
 NAMES = "abcdefg"
 
 
@@ -28,25 +28,25 @@ class Content:
 
 
 @attrs.define
-class Program:
-    """Changes files one after the other, and knows what they must hold."""
+class Workload:
+    """Changes files sequentially, and tracks their expected contents."""
 
     bench: Bench
-    chance: Random
+    rng: Random
     files: dict[str, Content] = attrs.field(factory=dict)
     fds: dict[Fd, Content] = attrs.field(factory=dict)
 
     async def work(self) -> None:
-        for folder in FOLDERS[1:]:
-            await self.bench.mkdir(folder[:-1])
+        for directory in DIRECTORIES[1:]:
+            await self.bench.mkdir(directory[:-1])
         for _ in range(STEPS):
-            path = self.chance.choice(FOLDERS) + self.chance.choice(NAMES)
-            old = self.chance.choice(sorted(self.files)) if self.files else path
-            act = self.chance.choice(ACTS) if self.files else Program.write
-            await act(self, old, path)
+            path = self.rng.choice(DIRECTORIES) + self.rng.choice(NAMES)
+            old = self.rng.choice(sorted(self.files)) if self.files else path
+            action = self.rng.choice(ACTIONS) if self.files else Workload.write
+            await action(self, old, path)
 
     async def write(self, old: str, path: str) -> None:
-        data = self.chance.randbytes(self.chance.randrange(3000))
+        data = self.rng.randbytes(self.rng.randrange(3000))
         await self.bench.write(path, data)
         self.files.setdefault(path, Content(b"")).data = data
 
@@ -67,8 +67,8 @@ class Program:
     async def read(self, old: str, path: str) -> None:
         assert await self.bench.read(old) == self.files[old].data
 
-    async def cut(self, old: str, path: str) -> None:
-        size = self.chance.randrange(100)
+    async def truncate(self, old: str, path: str) -> None:
+        size = self.rng.randrange(100)
         await self.bench.top.truncate(self.bench.call, Loc((await self.bench.find(old)).gfid), size)
         self.files[old].data = self.files[old].data[:size].ljust(size, b"\0")
 
@@ -76,23 +76,31 @@ class Program:
         self.fds[await self.bench.open(old)] = self.files[old]
 
     async def write_open_file(self, old: str, path: str) -> None:
-        """Also one that has lost its last name."""
+        """Write to an open file, which may be unlinked."""
         if self.fds:
-            fd = self.chance.choice(list(self.fds))
+            fd = self.rng.choice(list(self.fds))
             content = self.fds[fd]
             await self.bench.top.writev(self.bench.call, fd, b"new", 0)
             content.data = b"new" + content.data[3:]
             assert bytes((await self.bench.top.readv(self.bench.call, fd, 5000, 0)).data) == content.data
 
 
-ACTS: list[Callable[[Program, str, str], Awaitable[None]]] = [
-    *(Program.write, Program.write, Program.rename, Program.link, Program.unlink, Program.read, Program.cut),
-    *(Program.open, Program.write_open_file, Program.write_open_file),
+ACTIONS: list[Callable[[Workload, str, str], Awaitable[None]]] = [
+    *(
+        Workload.write,
+        Workload.write,
+        Workload.rename,
+        Workload.link,
+        Workload.unlink,
+        Workload.read,
+        Workload.truncate,
+    ),
+    *(Workload.open, Workload.write_open_file, Workload.write_open_file),
 ]
 
 
-class Ticking(SimClock):
-    """Each change has a time of its own, as on a disk. A drain sees by that whether a file was renamed past it."""
+class TickingClock(SimClock):
+    """Gives each change a distinct timestamp, like a disk. A drain uses it to detect concurrent renames."""
 
     ticks = 0
 
@@ -102,34 +110,34 @@ class Ticking(SimClock):
 
 
 async def play(seed: int) -> int:
-    """Returns how many files have moved."""
+    """Return the number of files that were moved."""
     disks, moved = Disks.blank(3), 0
-    async with clients(2, seed, disks, attrs.evolve(simulated(seed), clock=Ticking())) as (user, mover):
-        program, over = Program(user, Random(seed)), anyio.Event()
+    async with clients(2, seed, disks, attrs.evolve(simulated(seed), clock=TickingClock())) as (user, mover):
+        workload, finished = Workload(user, Random(seed)), anyio.Event()
 
         async def work() -> None:
-            await program.work()
-            over.set()
+            await workload.work()
+            finished.set()
 
         async with anyio.create_task_group() as group:
             group.start_soon(work)
-            while not over.is_set():
+            while not finished.is_set():
                 for number, store in enumerate(disks.children):
                     drained = await mover.top.drain(f"c{number}")
                     left = [path for path, item in store.image().items() if item.kind != "directory"]
-                    assert drained.left or not left, "a drained disk can be taken out"
+                    assert drained.left or not left, "a drained disk must hold no files"
                     moved += drained.files
                     await mover.top.undo_drain(f"c{number}")
         seen = {path: data for path, data in (await mover.tree()).items() if isinstance(data, bytes)}
-        assert seen == {path: content.data for path, content in program.files.items()}
-        for fd in program.fds:
+        assert seen == {path: content.data for path, content in workload.files.items()}
+        for fd in workload.fds:
             user.top.release(fd)
-    async with unified(disks=disks) as bench:  # the next start pays the debts
+    async with unified(disks=disks) as bench:  # the next start replays the backlog
         await bench.settled()
     assert breaches(disks) == []
     return moved
 
 
 @pytest.mark.parametrize("seeds", [5, soak(1000)])
-def test_files_move_under_a_program_that_changes_them_and_their_names(seeds: int) -> None:
+def test_drain_preserves_files_under_concurrent_changes(seeds: int) -> None:
     assert sum(run(lambda seed=seed: play(seed), seed).value for seed in range(seeds)) > 30  # type: ignore[misc]

@@ -1,4 +1,4 @@
-"""Several clients on the same disks at once, and callers that are cancelled."""
+"""Concurrent clients on the same disks, and cancelled callers."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ pytestmark = pytest.mark.anyio
 
 
 @asynccontextmanager
-async def several_at_work(count: int, seed: int, disks: Disks) -> AsyncIterator[list[Bench]]:
-    """Several clients; with every other seed, as many tasks of one client, which has the disks to itself."""
+async def concurrent_clients(count: int, seed: int, disks: Disks) -> AsyncIterator[list[Bench]]:
+    """Yield `count` clients. For odd seeds they are all the same client, with exclusive access."""
     async with clients(1 if seed % 2 else count, seed, disks) as found:
         yield (found * count)[:count]
 
 
-async def at_once(*attempts: Awaitable[object]) -> list[int | None]:
-    """Run all together; the errno of each."""
+async def concurrently(*attempts: Awaitable[object]) -> list[int | None]:
+    """Run the attempts concurrently, and return the errno of each."""
     results: list[int | None] = [None] * len(attempts)
 
     async def run(number: int, attempt: Awaitable[object]) -> None:
@@ -40,43 +40,43 @@ async def at_once(*attempts: Awaitable[object]) -> list[int | None]:
 SEEDS = range(30)
 
 
-async def test_of_several_exclusive_creates_one_wins() -> None:
+async def test_exactly_one_concurrent_exclusive_create_succeeds() -> None:
     for seed in SEEDS:
         disks = Disks.blank(3)
-        async with several_at_work(3, seed, disks) as several:
-            results = await at_once(*(each.create("f") for each in several))
+        async with concurrent_clients(3, seed, disks) as benches:
+            results = await concurrently(*(each.create("f") for each in benches))
             assert sorted(results, key=bool) == [None, errno.EEXIST, errno.EEXIST]
             assert breaches(disks) == []
 
 
-async def test_creates_without_o_excl_meet_in_one_file() -> None:
+async def test_concurrent_nonexclusive_creates_share_one_file() -> None:
     for seed in SEEDS:
         disks = Disks.blank(3)
-        async with several_at_work(3, seed, disks) as several:
-            assert await at_once(*(each.create("f", os.O_RDWR) for each in several)) == [None] * 3
+        async with concurrent_clients(3, seed, disks) as benches:
+            assert await concurrently(*(each.create("f", os.O_RDWR) for each in benches)) == [None] * 3
             assert breaches(disks) == []
 
 
-async def test_a_lookup_sees_a_file_that_is_being_made_or_removed_whole_or_not_at_all() -> None:
+async def test_lookup_racing_create_or_unlink_sees_no_partial_state() -> None:
     for seed in SEEDS:
         disks = Disks.blank(2)
-        async with several_at_work(2, seed, disks) as (first, second):
-            results = await at_once(first.write("f", b""), second.find("f"), second.find("f"))
+        async with concurrent_clients(2, seed, disks) as (first, second):
+            results = await concurrently(first.write("f", b""), second.find("f"), second.find("f"))
             assert results[0] is None
             assert set(results[1:]) <= {None, errno.ENOENT}
-            results = await at_once(first.unlink("f"), second.find("f"), second.find("f"))
+            results = await concurrently(first.unlink("f"), second.find("f"), second.find("f"))
             assert results[0] is None
             assert set(results[1:]) <= {None, errno.ENOENT}
             assert breaches(disks) == []
 
 
-async def test_renames_against_each_other_neither_hang_nor_lose_a_file() -> None:
+async def test_opposing_renames_do_not_deadlock_or_lose_both_files() -> None:
     for seed in SEEDS:
         disks = Disks.blank(2)
-        async with several_at_work(2, seed, disks) as (first, second):
+        async with concurrent_clients(2, seed, disks) as (first, second):
             await first.write("a", b"A")
             await first.write("b", b"B")
-            results = await at_once(first.rename("a", "b"), second.rename("b", "a"))
+            results = await concurrently(first.rename("a", "b"), second.rename("b", "a"))
             tree = await first.tree()
             assert results == [None, None]
             assert tree in ({"a": b"A"}, {"b": b"B"}, {"b": b"A"}, {"a": b"B"})
@@ -84,13 +84,13 @@ async def test_renames_against_each_other_neither_hang_nor_lose_a_file() -> None
             assert breaches(disks) == []
 
 
-async def test_names_of_one_file_changed_at_the_same_time_leave_no_half_name() -> None:
+async def test_concurrent_changes_to_hard_links_leave_consistent_entries() -> None:
     for seed in SEEDS:
         disks = Disks.blank(2)
-        async with several_at_work(3, seed, disks) as (first, second, third):
+        async with concurrent_clients(3, seed, disks) as (first, second, third):
             await first.write("a", b"A")
             await first.link("a", "b")
-            results = await at_once(first.unlink("a"), second.rename("b", "c"), third.link("b", "d"))
+            results = await concurrently(first.unlink("a"), second.rename("b", "c"), third.link("b", "d"))
             assert results[:2] == [None, None]
             assert results[2] in (None, errno.ENOENT)
             wanted = {"c": b"A", "d": b"A"} if results[2] is None else {"c": b"A"}
@@ -98,36 +98,36 @@ async def test_names_of_one_file_changed_at_the_same_time_leave_no_half_name() -
             assert breaches(disks) == []
 
 
-async def test_a_file_made_in_a_directory_that_is_being_removed_is_there_with_it_or_not_at_all() -> None:
+async def test_create_racing_rmdir_leaves_file_only_if_it_succeeded() -> None:
     for seed in SEEDS:
         disks = Disks.blank(2)
-        async with several_at_work(2, seed, disks) as (first, second):
+        async with concurrent_clients(2, seed, disks) as (first, second):
             await first.mkdir("d")
             loc = await second.loc("d/f")
             call = second.requesting()
-            results = await at_once(first.rmdir("d"), second.top.mknod(call, loc, 0o100644, 0, 0))
+            results = await concurrently(first.rmdir("d"), second.top.mknod(call, loc, 0o100644, 0, 0))
             tree = await first.tree()
             assert results[0] in (None, errno.ENOTEMPTY)
             assert (results[1] is None) == ("d/f" in tree)
             assert breaches(disks) == []
 
 
-async def test_a_replaced_disk_is_healed_by_several_clients_at_once() -> None:
+async def test_concurrent_lookups_repair_directory_missing_on_one_child() -> None:
     for seed in SEEDS:
         disks = Disks.blank(2)
         async with unified(disks=disks) as bench:
             await bench.mkdir("d")
             await bench.mkdir("d/in")
         disks.children[1].take_away(disks.children[1].root.names[b"d"], b"in", 0)
-        async with several_at_work(3, seed, disks) as several:
-            assert await at_once(*(each.find("d/in") for each in several)) == [None] * 3
+        async with concurrent_clients(3, seed, disks) as benches:
+            assert await concurrently(*(each.find("d/in") for each in benches)) == [None] * 3
             assert breaches(disks) == []
 
 
 # --- cancelled callers ---------------------------------------------------------------------------------------------
 
 
-CUT: dict[str, Callable[[Bench], Awaitable[object]]] = {
+CHANGES: dict[str, Callable[[Bench], Awaitable[object]]] = {
     "create": lambda bench: bench.create("new"),
     "mkdir": lambda bench: bench.mkdir("new"),
     "unlink": lambda bench: bench.unlink("a"),
@@ -139,9 +139,9 @@ CUT: dict[str, Callable[[Bench], Awaitable[object]]] = {
 
 
 @pytest.mark.both_loops
-@pytest.mark.parametrize("what", CUT)
-async def test_a_change_whose_caller_is_cancelled_runs_to_its_end(what: str) -> None:
-    cut_short = 0
+@pytest.mark.parametrize("what", CHANGES)
+async def test_change_completes_after_its_caller_is_cancelled(what: str) -> None:
+    completed_in_background = 0
     for seed in range(50):
         disks, turns = Disks.blank(2), seed // 2
         async with clients(1, seed, disks) as (bench,):
@@ -149,10 +149,10 @@ async def test_a_change_whose_caller_is_cancelled_runs_to_its_end(what: str) -> 
             await bench.write("b", b"B")
             await bench.mkdir("d")
             before = _modes(disks)
-            answered: list[object] = []
+            replies: list[object] = []
 
-            async def caller(bench: Bench = bench, answered: list[object] = answered) -> None:
-                answered.append(await CUT[what](bench))
+            async def caller(bench: Bench = bench, replies: list[object] = replies) -> None:
+                replies.append(await CHANGES[what](bench))
 
             async with anyio.create_task_group() as group:
                 group.start_soon(caller)
@@ -160,8 +160,8 @@ async def test_a_change_whose_caller_is_cancelled_runs_to_its_end(what: str) -> 
                     await anyio.lowlevel.checkpoint()
                 group.cancel_scope.cancel()
         assert breaches(disks) == [], turns
-        cut_short += not answered and _modes(disks) != before
-    assert cut_short > 3
+        completed_in_background += not replies and _modes(disks) != before
+    assert completed_in_background > 3
 
 
 def _modes(disks: Disks) -> dict[str, tuple[int, bytes]]:

@@ -33,12 +33,12 @@ def key(tmp_path):
     return str(tmp_path / "key")
 
 
-def test_the_kit_accepts_the_cipher_as_a_replica_and_above_a_mirror(key):
+def test_cipher_is_safe_below_and_above_a_mirror(key):
     check_in_mirror(lambda child: Cipher("cipher", [child], key_file=key))
 
 
 @pytest.mark.parametrize("position", ["replica", soak("above")])
-def test_a_mirror_with_a_cipher_keeps_every_contract(key, position):
+def test_mirror_with_cipher_passes_conformance_suite(key, position):
     def stack(brick):
         if position == "replica":
             return Afr("mirror", [Cipher("cipher", [brick], key_file=key), Memory("plain")])
@@ -68,7 +68,7 @@ def files_in(directory, decode=bytes):
 
 
 @pytest.mark.parametrize("offline", "ab")
-def test_removals_and_renames_reach_a_replica_that_was_offline(mirror, tmp_path, offline):
+def test_removals_and_renames_reach_replica_after_outage(mirror, tmp_path, offline):
     with mirror() as vol:
         for name in "removed", "replaced", "moved", "changed":
             vol.write_bytes("/" + name, name.encode() * 1000)
@@ -101,7 +101,7 @@ DAMAGE = {
 
 
 @pytest.mark.parametrize("plain", [TEXT, LARGE], ids=["small", "large"])
-def test_verify_repairs_damage(mirror, tmp_path, plain):
+def test_verify_repairs_damaged_ciphertext(mirror, tmp_path, plain):
     with mirror() as vol:
         for name in DAMAGE:
             vol.write_bytes("/" + name, plain)
@@ -116,7 +116,7 @@ def test_verify_repairs_damage(mirror, tmp_path, plain):
     assert files_in(tmp_path / "a") == files_in(tmp_path / "b", KEY.unseal) == dict.fromkeys(DAMAGE, plain)
 
 
-def test_a_damaged_version_with_data_of_its_own_is_kept(mirror, tmp_path):
+def test_damaged_copy_with_unique_data_is_not_overwritten(mirror, tmp_path):
     with mirror() as vol:
         vol.write_bytes("/f", LARGE)
     newer = flipped(2 << 20)(KEY.seal(b"newer" + LARGE))
@@ -128,7 +128,7 @@ def test_a_damaged_version_with_data_of_its_own_is_kept(mirror, tmp_path):
 
 
 @pytest.mark.parametrize(("lost", "child"), [("a", "a"), ("b", "cipher")])
-def test_a_new_disk_is_filled(mirror, tmp_path, lost, child):
+def test_replaced_plain_or_encrypted_disk_is_resynced(mirror, tmp_path, lost, child):
     with mirror() as vol:
         vol.write_bytes("/small", TEXT)
         vol.write_bytes("/sparse", b"start")
@@ -146,7 +146,7 @@ def test_a_new_disk_is_filled(mirror, tmp_path, lost, child):
     assert (tmp_path / lost / "sparse").stat().st_blocks < 1000
 
 
-def test_a_wrong_key_on_one_replica_stops_the_mirror(mirror, tmp_path):
+def test_wrong_key_on_one_replica_prevents_opening_mirror(mirror, tmp_path):
     with mirror() as vol:
         vol.write_bytes("/f", TEXT)
     (tmp_path / "wrong").write_text("22" * 32)
@@ -162,32 +162,32 @@ def test_a_wrong_key_on_one_replica_stops_the_mirror(mirror, tmp_path):
 # --- in memory, on virtual time ---------------------------------------------------------------------------------------
 
 
-def test_an_edit_is_followed_and_no_checksum_of_plaintext_is_stored(key):
+def test_out_of_band_edit_heals_without_storing_plaintext_checksum(key):
     async def checksum(node, path):
         return BaselineState.unpack(await Files(node, Call()).getxattr(path, BASELINE_KEY)).last.checksum
 
     async def main():
         a, b = Memory("a"), Memory("b")
-        leg = Cipher("cipher", [b], key_file=key)
-        async with volgraph.open(Afr("mirror", [a, leg]), seams=simulated(0)) as vol:
+        encrypted = Cipher("cipher", [b], key_file=key)
+        async with volgraph.open(Afr("mirror", [a, encrypted]), seams=simulated(0)) as vol:
             for path in "/f", "/same":
                 await vol.write_bytes(path, b"old text")
                 await anyio.sleep(10)
                 await vol.heal(verify=True)
-            plain = {await checksum(node, path) for node in (a, leg) for path in ("/f", "/same")}
+            plain = {await checksum(node, path) for node in (a, encrypted) for path in ("/f", "/same")}
             stored = {await checksum(b, path) for path in ("/f", "/same")}
             assert (len(plain), len(stored - plain)) == (1, 2)
 
             await a.writev(Call(client=OUT_OF_BAND), Fd((await Files(a).iatt("/f")).gfid), b"NEW", 0)
             await anyio.sleep(10)
             assert (await vol.heal(verify=True)).clean
-            assert await Files(leg).read_bytes("/f") == b"NEW text"
+            assert await Files(encrypted).read_bytes("/f") == b"NEW text"
 
     run(main, seed=0)
 
 
 @attrs.define(eq=False)
-class Dying(Translator):
+class TornWriteInjector(Translator):
     """Once `fraction` is set, it applies that part of the next write and then crashes all `victims`."""
 
     fraction = None
@@ -206,27 +206,29 @@ class Dying(Translator):
 @pytest.mark.parametrize("offset", [100, len(TEXT)], ids=["overwrite", "append"])
 @pytest.mark.parametrize("victims", ["both", "encrypted"])
 @pytest.mark.parametrize("first", ["plain", "encrypted"])
-def test_a_torn_write_does_not_spread(key, offset, victims, first):
+def test_torn_encrypted_write_does_not_spread_to_other_replica(key, offset, victims, first):
     new = b"n" * 9000
 
     async def main():
         a, b = Memory("a"), Memory("b")
-        dying = Dying("dying", [b])
-        leg = Cipher("cipher", [dying], key_file=key)
-        async with volgraph.open(Afr("mirror", [a, leg] if first == "plain" else [leg, a]), seams=simulated(0)) as vol:
+        injector = TornWriteInjector("dying", [b])
+        encrypted = Cipher("cipher", [injector], key_file=key)
+        async with volgraph.open(
+            Afr("mirror", [a, encrypted] if first == "plain" else [encrypted, a]), seams=simulated(0)
+        ) as vol:
             await vol.write_bytes("/f", TEXT)
             await anyio.sleep(10)
-            dying.fraction, dying.victims = 0.6, [a, b] if victims == "both" else [b]
+            injector.fraction, injector.victims = 0.6, [a, b] if victims == "both" else [b]
             with pytest.raises(OSError) if victims == "both" else nullcontext():
                 async with vol.open("/f", "r+b") as file:
                     await file.pwrite(new, offset)
             await anyio.sleep(10)
-            for brick in dying.victims:
+            for brick in injector.victims:
                 brick.restart()
             await anyio.sleep(60)
 
             assert (await vol.heal()).clean
-            assert await Files(a).read_bytes("/f") == await Files(leg).read_bytes("/f")
+            assert await Files(a).read_bytes("/f") == await Files(encrypted).read_bytes("/f")
             assert await vol.read_bytes("/f") in (TEXT, TEXT[:offset] + new + TEXT[offset + len(new) :])
             assert await vol.listdir("/") == ["f"]
 
@@ -235,11 +237,11 @@ def test_a_torn_write_does_not_spread(key, offset, victims, first):
 
 @pytest.mark.parametrize("keep", ["torn", "sizes", "subset"])
 @pytest.mark.parametrize("victims", ["ab", "b"])
-def test_a_power_loss_keeps_synced_data(key, keep, victims):
+def test_synced_encrypted_data_survives_power_loss(key, keep, victims):
     async def main(seed):
         bricks = {name: Memory(name, store=MemoryStore(journal=True)) for name in "ab"}
-        leg = Cipher("cipher", [bricks["b"]], key_file=key)
-        async with volgraph.open(Afr("mirror", [leg, bricks["a"]]), seams=simulated(seed)) as vol:
+        encrypted = Cipher("cipher", [bricks["b"]], key_file=key)
+        async with volgraph.open(Afr("mirror", [encrypted, bricks["a"]]), seams=simulated(seed)) as vol:
             await vol.write_bytes("/f", TEXT)
             await vol.fsync("/f")
             await vol.fsync("/")
@@ -254,7 +256,7 @@ def test_a_power_loss_keeps_synced_data(key, keep, victims):
             await anyio.sleep(60)
 
             assert (await vol.heal()).clean
-            assert await Files(bricks["a"]).read_bytes("/f") == await Files(leg).read_bytes("/f")
+            assert await Files(bricks["a"]).read_bytes("/f") == await Files(encrypted).read_bytes("/f")
             assert (await vol.read_bytes("/f")).startswith(TEXT)
 
     for seed in range(6):

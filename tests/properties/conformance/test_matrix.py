@@ -38,7 +38,7 @@ MISPLACED_BELOW = {
 
 
 @pytest.mark.parametrize("order", [*PAIRS, *soak_except(TRIPLES, ci=CI_TRIPLES)])
-async def test_stack_works_or_is_reported(order, tmp_path):
+async def test_translator_stack_works_or_is_reported_as_misplaced(order, tmp_path):
     stack = Stack(order, tmp_path)
     pairs = itertools.combinations(stack.kinds, 2)
     with anyio.fail_after(300):

@@ -48,7 +48,7 @@ IN_CI = ["afr", "afr/afr", "afr/server", "server/afr", "unify/afr", "distribute/
 
 
 @pytest.mark.parametrize("order", soak_except(STACKS, ci=IN_CI))
-async def test_degraded_and_unhealed_mirror(order, tmp_path):
+async def test_listing_resumes_on_degraded_and_unhealed_mirror(order, tmp_path):
     stack, names = Stack(order, tmp_path), ["a", "z", *NAMES[2:]]
     async with stack.opened() as volume:
         await fill(volume)
@@ -63,7 +63,7 @@ async def test_degraded_and_unhealed_mirror(order, tmp_path):
 
 
 @pytest.mark.parametrize("order", ["afr", "afr/afr", "server/afr"])
-async def test_replicas_with_entries_of_their_own(order, tmp_path):
+async def test_listing_resumes_when_replicas_have_different_entries(order, tmp_path):
     """The listing starts a heal, after which a new fd has other offsets."""
     stack = Stack(order, tmp_path)
     async with stack.opened() as volume:

@@ -36,23 +36,25 @@ from volgraph.translators import (
 )
 
 BRICKS: dict[str, Callable[[str], Translator]] = {
-    "posix-xattr": lambda folder: Posix("brick", directory=folder, metadata="xattr"),
-    "posix-sidecar": lambda folder: Posix("brick", directory=folder, metadata="sidecar"),
+    "posix-xattr": lambda directory: Posix("brick", directory=directory, metadata="xattr"),
+    "posix-sidecar": lambda directory: Posix("brick", directory=directory, metadata="sidecar"),
 }
 LAYERS: dict[str, Callable[[str], Translator]] = {
     "layers-over-memory": lambda _: PassThrough("p", [Trace("t", [Locks("l", [Index("i", [Memory("brick")])])])]),
-    "faults-that-never-come-over-memory": lambda _: ErrorGen(
+    "disabled-faults-over-memory": lambda _: ErrorGen(
         "e", [DelayGen("d", [ReadOnly("r", [Memory("brick")], read_only=False)], delay_percentage=0)], failure=0
     ),
     "every-fop-late-over-memory": lambda _: DelayGen("d", [Memory("brick")], delay_percentage=100, delay_duration=0),
-    "layers-over-posix": lambda folder: Trace("t", [Locks("l", [Index("i", [Posix("brick", directory=folder)])])]),
-    "cut-into-small-blocks-over-memory": lambda _: Shard("s", [Memory("brick")], shard_block_size=1024),
-    "cut-into-blocks-over-posix": lambda folder: Shard("s", [Posix("brick", directory=folder)]),
+    "layers-over-posix": lambda directory: Trace(
+        "t", [Locks("l", [Index("i", [Posix("brick", directory=directory)])])]
+    ),
+    "small-shards-over-memory": lambda _: Shard("s", [Memory("brick")], shard_block_size=1024),
+    "shards-over-posix": lambda directory: Shard("s", [Posix("brick", directory=directory)]),
     "write-behind-and-read-ahead": lambda _: WriteBehind(
         "w", [ReadAhead("r", [Memory("brick")], active=True)], active=True
     ),
     "off-site-copy-of-memory": lambda _: Follow("f", [Memory("brick")], target=Memory("far")),
-    "times-of-this-client-over-posix": lambda folder: Utime("u", [Posix("brick", directory=folder)]),
+    "utime-over-posix": lambda directory: Utime("u", [Posix("brick", directory=directory)]),
 }
 
 
@@ -61,10 +63,10 @@ def pair(name):
 
 
 CLUSTERS: dict[str, Callable[[], Translator]] = {
-    "two-copies": lambda: Afr("mirror", [Memory("a"), Memory("b")]),
-    "three-copies": lambda: Afr("mirror", [Memory("a"), Memory("b"), Memory("c")]),
-    "blocks-over-three-copies": lambda: Shard("s", [CLUSTERS["three-copies"]()], shard_block_size=1024),
-    "two-copies-and-a-stand-in": lambda: Afr("mirror", [Memory("a"), Memory("b"), Memory("c")], replicate="*:2"),
+    "two-replicas": lambda: Afr("mirror", [Memory("a"), Memory("b")]),
+    "three-replicas": lambda: Afr("mirror", [Memory("a"), Memory("b"), Memory("c")]),
+    "shards-over-three-replicas": lambda: Shard("s", [CLUSTERS["three-replicas"]()], shard_block_size=1024),
+    "two-replicas-and-an-arbiter": lambda: Afr("mirror", [Memory("a"), Memory("b"), Memory("c")], replicate="*:2"),
     "binary-tree": lambda: Afr("top", [pair("l"), pair("r")]),
     "distribute": lambda: Distribute("all", [Memory("a"), Memory("b"), Memory("c")]),
     "distribute-over-mirrors": lambda: Distribute("all", [pair("l"), pair("r")]),
@@ -79,13 +81,13 @@ CLUSTERS: dict[str, Callable[[], Translator]] = {
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.parametrize("brick", BRICKS)
-def test_a_brick_keeps_every_contract(brick, backend, tmp_path):
+def test_posix_brick_passes_conformance_suite(brick, backend, tmp_path):
     check(lambda child: child, brick=lambda: BRICKS[brick](tempfile.mkdtemp(dir=tmp_path)), backend=backend)
 
 
 @pytest.mark.parametrize("backend", ["asyncio", soak("trio")])
 @pytest.mark.parametrize("stack", LAYERS)
-def test_layers_keep_every_contract(stack, backend, tmp_path):
+def test_layered_stack_passes_conformance_suite(stack, backend, tmp_path):
     check(lambda child: child, brick=lambda: LAYERS[stack](tempfile.mkdtemp(dir=tmp_path)), backend=backend)
 
 
@@ -93,10 +95,10 @@ def test_layers_keep_every_contract(stack, backend, tmp_path):
     ("stack", "backend"),
     soak_except(
         product(CLUSTERS, ["asyncio", "trio"]),
-        ci=[*product(CLUSTERS, ["asyncio"]), *product(["two-copies", "distribute", "unify"], ["trio"])],
+        ci=[*product(CLUSTERS, ["asyncio"]), *product(["two-replicas", "distribute", "unify"], ["trio"])],
     ),
 )
-def test_a_cluster_keeps_every_contract_of_clusters(stack, backend):
+def test_cluster_passes_conformance_suite(stack, backend):
     check(lambda child: child, brick=CLUSTERS[stack], backend=backend, only=contracts(brick=False))
 
 
@@ -112,15 +114,15 @@ def served(brick):
     return Served(f"served-{brick.name}", wired(brick, brick.name).children)
 
 
-def posix(name, folder):
-    return Posix(name, directory=tempfile.mkdtemp(dir=folder))
+def posix(name, directory):
+    return Posix(name, directory=tempfile.mkdtemp(dir=directory))
 
 
 WITH_FEATURES: dict[str, Callable[[str], Translator]] = {
     "memory": lambda _: Memory("brick"),
-    "posix": lambda folder: posix("brick", folder),
-    "afr": lambda folder: Afr("mirror", [posix("a", folder), posix("b", folder)]),
-    "unify": lambda folder: Unify("all", [posix("a", folder), Memory("b")], namespace=posix("names", folder)),
+    "posix": lambda directory: posix("brick", directory),
+    "afr": lambda directory: Afr("mirror", [posix("a", directory), posix("b", directory)]),
+    "unify": lambda directory: Unify("all", [posix("a", directory), Memory("b")], namespace=posix("names", directory)),
     "served": lambda _: served(Memory("brick")),
     "served-afr": lambda _: Afr("mirror", [served(Memory("a")), served(Memory("b"))]),
 }
@@ -134,7 +136,7 @@ def test_every_contract_holds_with_and_without_features(stack, disable, tmp_path
     check(lambda child: child, brick=lambda: WITH_FEATURES[stack](tmp_path), only=ONE_ORDER, disable=disable)
 
 
-def test_disable_reaches_every_node():
+def test_disabling_features_applies_to_every_node():
     async def nothing_is_offered(bench):
         for node in children_first(bench.top):
             assert features_of(node) == features_of(node).only()
@@ -144,7 +146,7 @@ def test_disable_reaches_every_node():
         check(lambda child: Afr("mirror", [served(child)]), only=[Contract(nothing_is_offered)])
 
 
-class Swaps(Translator):
+class CaseSwapper(Translator):
     """Opts in wrongly: its files and sizes differ from those of its child."""
 
     features = Translator.features
@@ -162,9 +164,9 @@ class Swaps(Translator):
 
 
 @pytest.mark.parametrize("contract", fast_paths.contracts, ids=str)
-def test_a_wrong_opt_in_is_found(contract):
+def test_contracts_detect_wrongly_declared_features(contract):
     def stack(child):
-        return Swaps("swaps", [Afr("mirror", [child])])
+        return CaseSwapper("swaps", [Afr("mirror", [child])])
 
     check(stack, only=[contract], disable="all")
     with pytest.raises(AssertionError, match=contract.name):

@@ -33,7 +33,7 @@ NOT_WHILE_ROLLING = {
 
 
 @pytest.mark.parametrize(("bricks", "state", "strict_reads", "backend"), VOLUMES)
-def test_contracts_hold(bricks, state, strict_reads, backend, tmp_path):
+def test_strict_mirror_passes_conformance_suite(bricks, state, strict_reads, backend, tmp_path):
     def brick(name):
         if bricks in ("memory", "served"):
             return Memory(name)

@@ -33,7 +33,7 @@ def test_buffer_is_safe_in_and_above_a_mirror(cls):
     testing.check_in_mirror(lambda child: cls("node", [child], active=True), examples=2)
 
 
-def test_buffers_are_safe_above_a_trash_a_cipher_and_a_mirror(tmp_path):
+def test_buffers_are_safe_above_trash_cipher_and_mirror(tmp_path):
     key = tmp_path / "key"
     key.write_text("11" * 32)
 
@@ -46,7 +46,7 @@ def test_buffers_are_safe_above_a_trash_a_cipher_and_a_mirror(tmp_path):
 
 
 @pytest.mark.parametrize(("backend", "mode"), [("asyncio", "xattr"), ("trio", "sidecar")])
-def test_a_brick_on_its_own_thread_keeps_every_contract(tmp_path: Path, backend: str, mode: str) -> None:
+def test_brick_with_worker_thread_passes_conformance_suite(tmp_path: Path, backend: str, mode: str) -> None:
     numbers = iter(range(1000))
 
     def brick() -> Posix:

@@ -202,7 +202,9 @@ async def cut_round(site, is_first, cut_at, with_effect):
         ],
     ),
 )
-def test_a_round_may_end_at_any_request(kind, encrypted, is_first, with_effect, keep, key_file, monkeypatch):
+def test_offsite_copy_recovers_from_interruption_at_any_request(
+    kind, encrypted, is_first, with_effect, keep, key_file, monkeypatch
+):
     monkeypatch.setattr(store, "SEGMENTS_BEFORE_SNAPSHOT", 2)
     monkeypatch.setattr(store, "SEGMENT_BYTES", 1500)
     options = {"key_file": key_file if encrypted else None, "keep": keep}
@@ -273,7 +275,7 @@ async def play(site, plan):
 
 @settings(max_examples=settings().max_examples // 3)
 @given(st.sampled_from(TARGETS), st.sampled_from([0, KEEP]), st.lists(steps, min_size=10, max_size=40))
-def test_random_changes_crashes_and_rounds(key_file, target, keep, plan):
+def test_offsite_copy_converges_after_random_changes_and_crashes(key_file, target, keep, plan):
     kind, encrypted = target
     run(play, Site(kind, key_file=key_file if encrypted else None, keep=keep), plan)
 
@@ -369,7 +371,7 @@ async def damage_object(site, number, damage):
         ci=[("bucket", False, "flipped"), ("bucket", True, "deleted"), ("volume", False, "truncated")],
     ),
 )
-def test_damaged_object_costs_at_most_one_file_and_is_reported(kind, encrypted, damage, key_file):
+def test_damaged_object_is_reported_and_loses_at_most_one_file(kind, encrypted, damage, key_file):
     options = {"key_file": key_file if encrypted else None}
 
     objects = next(at for at in count() if not run(damage_object, Site(kind, **options), at, DAMAGES[damage]))

@@ -15,22 +15,22 @@ def after(*ops: Op) -> Model:
     return model
 
 
-def test_a_stale_read_is_rejected() -> None:
+def test_model_rejects_stale_read() -> None:
     with pytest.raises(Mismatch, match="returned b'<1>', expected b'<2>'"):
         after(CREATE, WRITE).observe(Op("read", "/f"), b"<1>")
 
 
-def test_a_lost_file_is_rejected() -> None:
+def test_model_rejects_lost_file() -> None:
     with pytest.raises(Mismatch, match="returned 'ENOENT'"):
         after(CREATE).observe(Op("unlink", "/f"), "ENOENT")
 
 
-def test_a_resurrected_entry_is_rejected() -> None:
+def test_model_rejects_resurrected_entry() -> None:
     with pytest.raises(Mismatch, match="/f: found file"):
         after(CREATE, Op("unlink", "/f")).compare("brick", ROOT | {"/f": Entry("file", b"<1>", ("/f",))})
 
 
-def test_a_hard_link_that_became_a_separate_file_is_rejected() -> None:
+def test_model_rejects_hard_link_split_into_separate_files() -> None:
     separate = {path: Entry("file", b"<1>", (path,)) for path in ("/f", "/g")}
 
     with pytest.raises(Mismatch, match=r"expected file b'<1>' \('/f', '/g'\)"):
@@ -38,7 +38,7 @@ def test_a_hard_link_that_became_a_separate_file_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(("seen", "other"), [(b"<1>", b"<2>"), (b"<2>", b"<1>"), (b"", b"<2>")])
-def test_a_failed_write_has_one_outcome_for_all_later_reads(seen: bytes, other: bytes) -> None:
+def test_model_requires_one_consistent_outcome_for_failed_write(seen: bytes, other: bytes) -> None:
     model = after(CREATE)
     model.observe_failure(WRITE)
     model.observe(Op("read", "/f"), seen)

@@ -117,7 +117,9 @@ def run_on_processes(tree: Tree, seed: int, rounds: int, healer: str, directory:
 @pytest.mark.parametrize(
     ("stack", "seed", "rounds", "healer"), [("two", 6, 5, "on"), soak("three", 6, 5, "on"), ("tiered", 3, 3, "off")]
 )
-def test_history_matches_the_model(stack: str, seed: int, rounds: int, healer: str, tmp_path: Path) -> None:
+def test_history_on_server_processes_matches_model(
+    stack: str, seed: int, rounds: int, healer: str, tmp_path: Path
+) -> None:
     """Each of these plans removes or replaces a file while a frozen server has an append to it queued."""
     counts = run_on_processes(STACKS[stack], seed, rounds, healer, tmp_path)
 
@@ -130,7 +132,7 @@ def test_history_matches_the_model(stack: str, seed: int, rounds: int, healer: s
 @pytest.mark.parametrize("stack", ["two", "three", "tiered", "depth-3"])
 @pytest.mark.parametrize("healer", ["on", "off"])
 @pytest.mark.parametrize("run", range(2))
-def test_long_history_matches_the_model(stack: str, healer: str, run: int, tmp_path: Path) -> None:
+def test_long_history_on_server_processes_matches_model(stack: str, healer: str, run: int, tmp_path: Path) -> None:
     counts = run_on_processes(STACKS[stack], random.randrange(10**6), 40, healer, tmp_path)
 
     assert counts["failed"] <= counts["operation"] / 4

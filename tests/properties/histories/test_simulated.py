@@ -34,7 +34,7 @@ def check(stack: str, seed: int, rounds: int) -> Counter[str]:
         ("depth-4", 1, 0),
     ],
 )
-def test_history_matches_the_model(stack: str, rounds: int, seed: int) -> None:
+def test_simulated_history_matches_model(stack: str, rounds: int, seed: int) -> None:
     counts = check(stack, seed, rounds)
 
     assert counts["kill"] + counts["freeze"] >= rounds
@@ -48,7 +48,7 @@ def test_many_histories_match_the_model(stack: str) -> None:
         check(stack, random.randrange(10**6), rounds=4)
 
 
-def test_a_second_fault_in_one_mirror_is_skipped_until_it_is_healed() -> None:
+def test_runner_skips_second_fault_until_mirror_is_healed() -> None:
     plan = [Kill("a"), Op("mkdir", "/d"), Restart("a"), Freeze("b", 1), Heal(), Kill("b"), Heal()]
 
     assert run_simulated(STACKS["two"], plan, seed=0) == {"operation": 1, "kill": 2, "heal": 2}
@@ -65,7 +65,7 @@ def test_histories_detect_a_heal_that_ignores_stamps(monkeypatch: pytest.MonkeyP
     assert "Freeze(server='a'" in caught.value.__notes__[0]
 
 
-def test_a_failure_is_shrunk_to_the_steps_that_cause_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_plan_shrinks_to_necessary_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "stamp_rules_out_edit", lambda *_: False)
     write = Op("pwrite", "log", size=5, tag=1)
     needed = [Op("open", "/f", "log"), write, Freeze("a", 4.5), write, Op("unlink", "/f")]

@@ -41,7 +41,7 @@ def test_random_histories_are_linearizable(profile, runs):
 
 
 @pytest.mark.parametrize("name", REGRESSIONS)
-def test_real_mirror_passes_scenario(name):
+def test_real_mirror_passes_model_regression_scenarios(name):
     replay_scenario(REGRESSIONS[name])
 
 
@@ -53,7 +53,7 @@ def test_real_mirror_passes_random_histories(profile, runs):
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_removal_of_one_of_two_links_survives_power_loss(is_replaced):
+def test_removal_of_one_hard_link_survives_power_loss(is_replaced):
     async def main():
         async with strict_volume() as s:
             await s.vol.mkdir("/d")

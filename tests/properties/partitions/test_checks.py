@@ -119,7 +119,7 @@ def test_bricks_must_be_equal_and_free_of_conflict_copies(a, b, expected):
     assert [each.code for each in check_bricks({"a": a, "b": b})] == expected
 
 
-def test_client_is_failing_from_an_error_until_that_workload_progresses():
+def test_client_counts_as_failing_from_error_until_workload_progresses():
     ops = [
         Op("x", "read", None, 10, 11, "EIO"),
         Op("x", "open", "/log", 12, 13, "EIO"),
@@ -132,13 +132,13 @@ def test_client_is_failing_from_an_error_until_that_workload_progresses():
     assert measure(ops, periods) == (0.1, 0.05, {("read", "EIO"): 1, ("open", "EIO"): 1})
 
 
-def test_call_that_overlaps_with_the_loss_of_a_majority_may_fail():
+def test_failure_during_majority_loss_does_not_count_as_unavailability():
     ops = [Op("x", "write", None, 9.5, 10.5, "ENOTCONN"), Op("x", "write", None, 19.5, 20.5, "ENOTCONN")]
 
     assert measure(ops, {"x": [(0, 10), (20, 30)]}) == (0, 0, {})
 
 
-def test_call_is_in_the_history_before_it_returns(tmp_path):
+def test_call_is_recorded_before_it_returns(tmp_path):
     record, history = Recorder(tmp_path / "x.jsonl", "x"), History(tmp_path)
     with pytest.raises(FileNotFoundError), record("read"):
         assert not history.read()

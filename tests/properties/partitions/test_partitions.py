@@ -25,7 +25,7 @@ def run_and_check_coverage(plan, directory):
     return availability
 
 
-def test_history_meets_the_guarantees(tmp_path):
+def test_history_under_partitions_meets_guarantees(tmp_path):
     run_and_check_coverage(Plan(1), tmp_path)
 
 
@@ -73,7 +73,7 @@ def test_long_history_without_fcntl_locks_meets_the_guarantees(tmp_path):
         ("write_ignores_abandoned_change", "log", "interrupt-append", {"torn-record", "torn-read", "lost-record"}),
     ],
 )
-def test_planted_bug_is_found(bug, workload, fault, codes, tmp_path):
+def test_partition_run_detects_planted_bug(bug, workload, fault, codes, tmp_path):
     """The run stops at the first anomaly, usually after a few faults."""
     plan = Plan(10, faults=(fault,) * 60, workloads=(workload,), planted_bug=f"tests.proofs.partitions:{bug}")
     with pytest.raises(Violation) as caught:

@@ -1,5 +1,7 @@
-"""A file is made without a look at its path, and the servers check the path. Callers and disks must not be able to tell
-that from a look."""
+"""Checked create: the client skips the path lookup, and the servers verify the path.
+
+The result must be the same as with a lookup, for the caller and on disk.
+"""
 
 import errno
 import os
@@ -26,13 +28,13 @@ async def by_open(mode, vol, path):
         await file.write(b"new")
 
 
-MAKERS = {
+CREATORS = {
     "write_bytes": lambda vol, path: vol.write_bytes(path, b"new"),
     "open x": partial(by_open, "xb"),
     "open w": partial(by_open, "wb"),
     "open a": partial(by_open, "ab"),
 }
-makers = pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
+each_creator = pytest.mark.parametrize("make", CREATORS.values(), ids=CREATORS)
 
 
 async def outcome(work):
@@ -43,11 +45,11 @@ async def outcome(work):
     return "done"
 
 
-# --- what it costs ---------------------------------------------------------------------------------------------------
+# --- cost -------------------------------------------------------------------------------------------------------------
 
 
 @both_backends
-def test_a_small_file_in_a_directory_that_is_being_filled_costs_one_message_to_each_copy(backend, monkeypatch):
+def test_checked_create_sends_one_message_per_replica(backend, monkeypatch):
     async def main():
         async with served(testing.SimNetwork(1), "client") as [vol]:
             await with_files(vol, 2)
@@ -61,7 +63,7 @@ def test_a_small_file_in_a_directory_that_is_being_filled_costs_one_message_to_e
     testing.run(main, 1, backend)
 
 
-def test_a_program_that_overwrites_files_guesses_wrong_once(monkeypatch):
+def test_overwriting_files_wastes_only_one_checked_create(monkeypatch):
     async def main():
         async with served(testing.SimNetwork(1), "client") as [vol]:
             await with_files(vol, 4)
@@ -74,17 +76,17 @@ def test_a_program_that_overwrites_files_guesses_wrong_once(monkeypatch):
     testing.run(main, 1)
 
 
-# --- the same as after a look ----------------------------------------------------------------------------------------
+# --- equivalence with a lookup ----------------------------------------------------------------------------------------
 
 
 @asynccontextmanager
-async def on_disks(folder):
+async def on_disks(directory):
     """A mirror of two served directories, and their bricks."""
     async with AsyncExitStack() as opened:
         bricks, children = [], []
         for name in "ab":
-            (folder / name).mkdir(parents=True)
-            bricks.append(Posix(name, directory=str(folder / name)))
+            (directory / name).mkdir(parents=True)
+            bricks.append(Posix(name, directory=str(directory / name)))
             server = Server("server", bricks[-1:], bind_address="127.0.0.1", listen_port=0, auth={name: "*"})
             await opened.enter_async_context(Graph(server))
             children.append(Client(name, remote_host="127.0.0.1", remote_port=server.port, remote_subvolume=name))
@@ -92,24 +94,24 @@ async def on_disks(folder):
             yield vol, bricks
 
 
-def replace_folder(disk):
+def replace_directory(disk):
     (disk / "d").rename(disk.parent / f"moved out of {disk.name}")
     shutil.copytree(disk.parent / f"moved out of {disk.name}", disk / "d")
 
 
-BY_HAND = {
+OUT_OF_BAND = {
     "a file was put there": lambda disk: (disk / "d/x").write_bytes(b"by hand"),
-    "a folder was put there": lambda disk: (disk / "d/x").mkdir(),
+    "a directory was put there": lambda disk: (disk / "d/x").mkdir(),
     "a symlink was put there": lambda disk: (disk / "d/x").symlink_to("kept"),
     "a file was renamed to it": lambda disk: (disk / "d/kept").rename(disk / "d/x"),
-    "the folder was renamed": lambda disk: (disk / "d").rename(disk / "other"),
-    "the folder was removed": lambda disk: shutil.rmtree(disk / "d"),
-    "the folder was replaced": replace_folder,
+    "the directory was renamed": lambda disk: (disk / "d").rename(disk / "other"),
+    "the directory was removed": lambda disk: shutil.rmtree(disk / "d"),
+    "the directory was replaced": replace_directory,
 }
 
 
 def files_below(top):
-    """Without the folders of the bricks, and without the times in the names of kept versions."""
+    """Return the files below `top`, without `.glusterfs` and without the suffixes of conflict copies."""
     paths = [path for path in top.rglob("*") if ".glusterfs" not in path.parts]
     return {
         str(path.relative_to(top)).partition(".conflict-")[0]: path.is_file() and path.read_bytes() for path in paths
@@ -120,60 +122,60 @@ def files_below(top):
 @pytest.mark.both_loops
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize(("make", "disks"), [("write_bytes", "a"), ("open x", "b"), ("open a", "a"), ("open w", "ab")])
-@pytest.mark.parametrize("change", [*BY_HAND, "the file was removed"])
-async def test_a_change_on_the_disks_has_the_same_end_as_after_a_look(tmp_path, monkeypatch, change, make, disks):
-    async def story(folder):
-        async with on_disks(folder) as (vol, bricks):
+@pytest.mark.parametrize("change", [*OUT_OF_BAND, "the file was removed"])
+async def test_checked_create_matches_lookup_after_out_of_band_change(tmp_path, monkeypatch, change, make, disks):
+    async def scenario(directory):
+        async with on_disks(directory) as (vol, bricks):
             await vol.mkdir("/d")
-            if change not in BY_HAND:
+            if change not in OUT_OF_BAND:
                 await vol.write_bytes("/d/x", b"old")
             await vol.write_bytes("/d/kept", b"kept")
             await vol.fsync("/d")
             for name in disks:
-                BY_HAND.get(change, lambda disk: os.unlink(disk / "d/x"))(folder / name)
-            guessed = vol._paths.checked_create_args("/d/x") is not None
-            told, before = await outcome(MAKERS[make](vol, "/d/x")), files_below(folder)
+                OUT_OF_BAND.get(change, lambda disk: os.unlink(disk / "d/x"))(directory / name)
+            was_checked = vol._paths.checked_create_args("/d/x") is not None
+            result, before = await outcome(CREATORS[make](vol, "/d/x")), files_below(directory)
             report = await vol.heal()
             await vol.fsync("/")
             assert not any(brick.locks.held for brick in bricks)
-            return guessed, (told, before, report.clean, files_below(folder))
+            return was_checked, (result, before, report.clean, files_below(directory))
 
-    guessed, end = await story(tmp_path / "guessing")
+    was_checked, end = await scenario(tmp_path / "guessing")
     monkeypatch.setattr(PathResolver, "checked_create_args", lambda *_: None)
-    assert (guessed, end) == (True, (await story(tmp_path / "looking"))[1])
+    assert (was_checked, end) == (True, (await scenario(tmp_path / "looking"))[1])
 
 
-@makers
-@pytest.mark.parametrize("away", ["", "a", "b"])
-@pytest.mark.parametrize("change", ["made", "moved folder"])
-def test_what_another_client_has_done_counts_though_a_copy_has_missed_it(change, away, make):
+@each_creator
+@pytest.mark.parametrize("offline", ["", "a", "b"])
+@pytest.mark.parametrize("change", ["made", "moved directory"])
+def test_checked_create_sees_change_that_one_replica_missed(change, offline, make):
     async def main():
         network = testing.SimNetwork(1)
         async with served(network, "guessing", "other") as [vol, other]:
             await with_files(vol, 1)
-            if away:
-                network.partition("other", away)
+            if offline:
+                network.partition("other", offline)
                 await anyio.sleep(30)
             await (other.write_bytes("/d/e/x", b"old") if change == "made" else other.rename("/d", "/moved"))
             assert vol._paths.checked_create_args("/d/e/x")
-            told = await outcome(make(vol, "/d/e/x"))
+            result = await outcome(make(vol, "/d/e/x"))
             assert (await vol.heal()).clean
             if change == "made":
-                return told, await vol.listdir("/d/e"), await vol.read_bytes("/d/e/x")
-            return told, await vol.listdir("/moved/e"), await vol.listdir("/")
+                return result, await vol.listdir("/d/e"), await vol.read_bytes("/d/e/x")
+            return result, await vol.listdir("/moved/e"), await vol.listdir("/")
 
-    told, names, more = testing.run(main, seed=1).value
+    result, names, more = testing.run(main, seed=1).value
     if change == "made":
-        expected = {MAKERS["open x"]: ("EEXIST", b"old"), MAKERS["open a"]: ("done", b"oldnew")}
-        assert ((told, more), sorted(names)) == (expected.get(make, ("done", b"new")), ["0", "x"])
+        expected = {CREATORS["open x"]: ("EEXIST", b"old"), CREATORS["open a"]: ("done", b"oldnew")}
+        assert ((result, more), sorted(names)) == (expected.get(make, ("done", b"new")), ["0", "x"])
     else:
-        assert (told, names, more) == ("ENOENT", ["0"], ["moved"])
+        assert (result, names, more) == ("ENOENT", ["0"], ["moved"])
 
 
-@makers
+@each_creator
 @pytest.mark.parametrize("name", ["0", "free"])
 @pytest.mark.parametrize("lost", "ab")
-def test_a_server_may_be_lost_at_any_moment_of_a_guess(lost, name, make):
+def test_checked_create_survives_server_loss_at_any_time(lost, name, make):
     async def main(seconds):
         network = testing.SimNetwork(1)
         async with served(network, "client") as [vol]:
@@ -186,12 +188,12 @@ def test_a_server_may_be_lost_at_any_moment_of_a_guess(lost, name, make):
             began = anyio.current_time()
             async with anyio.create_task_group() as group:
                 group.start_soon(cut)
-                told = await outcome(make(vol, f"/d/e/{name}"))
+                result = await outcome(make(vol, f"/d/e/{name}"))
                 took = anyio.current_time() - began
             await anyio.sleep(10)
             assert (await vol.heal()).clean
-            is_refused = make is MAKERS["open x"] and name == "0"
-            assert told == ("EEXIST" if is_refused else "done")
+            is_refused = make is CREATORS["open x"] and name == "0"
+            assert result == ("EEXIST" if is_refused else "done")
             assert sorted(await vol.listdir("/d/e")) == sorted({"0", name})
             assert await vol.read_bytes(f"/d/e/{name}") == (b"" if is_refused else b"new")
             return took
@@ -201,7 +203,7 @@ def test_a_server_may_be_lost_at_any_moment_of_a_guess(lost, name, make):
         testing.run(partial(main, whole * step / 8), seed=1)
 
 
-def test_the_name_of_glusterfss_healer_is_refused_as_by_a_lookup():
+def test_checked_create_refuses_reserved_glusterfs_name():
     async def main():
         async with served(testing.SimNetwork(1), "client") as [vol]:
             await vol.write_bytes("/first", b"")
@@ -211,11 +213,11 @@ def test_the_name_of_glusterfss_healer_is_refused_as_by_a_lookup():
     testing.run(main, seed=1)
 
 
-# --- who checks ------------------------------------------------------------------------------------------------------
+# --- feature negotiation and validation -------------------------------------------------------------------------------
 
 
-def test_only_nodes_that_need_not_see_the_look_offer_to_do_without():
-    class Looking(Translator):
+def test_lookup_override_or_local_brick_disables_checked_create():
+    class OverridesLookup(Translator):
         async def lookup(self, call, loc):
             return await self.child.lookup(call, loc)
 
@@ -236,13 +238,13 @@ def test_only_nodes_that_need_not_see_the_look_offer_to_do_without():
         return testing.run(partial(main, at_server, at_client), seed=1).value
 
     assert offers(Plain, lambda client: Plain("top", [client]))
-    assert not offers(Looking, lambda client: client)
-    assert not offers(Plain, lambda client: Looking("top", [client]))
+    assert not offers(OverridesLookup, lambda client: client)
+    assert not offers(Plain, lambda client: OverridesLookup("top", [client]))
     assert not offers(Plain, lambda client: Afr("mirror", [client, Memory("here")]))
 
 
 @pytest.mark.parametrize("path", [1, "f", b"", b"other", b"/f", b"../f", b"a//f", b"a\0f", b"a/" * 64 + b"f"])
-def test_a_server_makes_nothing_for_a_path_that_is_none(path):
+def test_server_rejects_checked_create_with_invalid_path(path):
     async def test(world):
         async with world.connected() as (_, client):
             loc = Loc(parent=ROOT_GFID, name=b"f")

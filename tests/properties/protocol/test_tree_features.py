@@ -89,7 +89,7 @@ def test_late_leaf_decides_whether_contents_are_inline(sees_writes):
     run(main, 1)
 
 
-def test_update_keeps_calls_fds_and_locks_and_raises_no_event(monkeypatch):
+def test_feature_update_preserves_fds_and_locks_without_event(monkeypatch):
     async def main():
         async with filling_tree() as (site, _), site.open(node := client("n0")):
             fd, holder, events = await made(node), CALL.owned_by(b"holder"), []
@@ -116,7 +116,7 @@ def test_update_keeps_calls_fds_and_locks_and_raises_no_event(monkeypatch):
     run(main, 1)
 
 
-def test_client_that_does_not_accept_updates_gets_none(monkeypatch):
+def test_older_client_receives_no_feature_updates(monkeypatch):
     callbacks, attach_options = [], Client._attach_options
 
     def released_options(self):
@@ -148,7 +148,7 @@ def test_small_file_is_created_without_a_lookup(monkeypatch):
 
 @pytest.mark.parametrize("mode", "xa")
 @pytest.mark.parametrize("leaf", LEAVES)
-def test_every_leaf_checks_the_path(leaf, mode):
+def test_checked_create_detects_file_on_any_single_leaf(leaf, mode):
     async def main():
         async with filling_tree() as (site, volume):
             offline = [each for each in LEAVES if each != leaf]

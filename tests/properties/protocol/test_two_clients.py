@@ -1,5 +1,7 @@
-"""Two clients change the same names over two served bricks, in virtual time. Both bricks stay up all the time, so no
-copy has missed anything: none may be blamed, and the copies are alike without a heal."""
+"""Two clients change the same entries over two served bricks, on virtual time.
+
+Both bricks stay online, so no replica may be blamed, and they must be identical without a heal.
+"""
 
 import errno
 import random
@@ -19,7 +21,7 @@ NAMES = ("/folder/a", "/folder/b", "/folder/c", "/folder/c/d")
 TASKS = 3
 CHANGES = 20
 EXPECTED = frozenset((errno.ENOENT, errno.EEXIST, errno.ENOTDIR, errno.EISDIR, errno.ENOTEMPTY, errno.EINVAL))
-"""What a client may meet because the other one was faster. EINVAL: a folder cannot be moved into itself."""
+"""The errors of a client that loses a race. EINVAL comes from moving a directory into itself."""
 
 
 async def change_names(volume: Volume, rng: random.Random) -> None:
@@ -44,7 +46,7 @@ async def change_names(volume: Volume, rng: random.Random) -> None:
 
 @both_backends
 @pytest.mark.parametrize("seed", [1, 6, 7])
-def test_no_copy_is_blamed_when_two_clients_change_the_same_names(backend: str, seed: int) -> None:
+def test_concurrent_entry_changes_blame_no_replica(backend: str, seed: int) -> None:
     async def main() -> None:
         network = SimNetwork(seed, delay=(0.0001, 0.02))
         bricks = [Memory("a"), Memory("b")]

@@ -1,4 +1,4 @@
-"""Every message arrives as it was sent, in pieces of any size. A damaged one raises the right error."""
+"""Every message round-trips, however the stream is split. A corrupt one raises a protocol error."""
 
 import inspect
 import os
@@ -19,10 +19,10 @@ from volgraph.translators.protocol.wire.procedures import BY_FOP, PROCEDURES, RO
 from volgraph.translators.protocol.wire.xdr import FRAGMENTS_MAX, LAST, WORD, Reader, Records, opaque
 
 FOPS = [row.fop for row in ROWS if row.fop and not row.fop.startswith("release")]
-ANSWERS = {row.fop: row.reply_class for row in ROWS}
+REPLY_CLASSES = {row.fop: row.reply_class for row in ROWS}
 OPENING = ("open", "create", "opendir")
-many = settings(max_examples=settings().max_examples * 5)
-"""There are fifty fops."""
+more_examples = settings(max_examples=settings().max_examples * 5)
+"""More examples, to cover all fifty fops."""
 
 
 def parameters(fop: str) -> list[str]:
@@ -40,7 +40,7 @@ def encoded_request(data: st.DataObject, procedure: Procedure) -> tuple[list[Any
 
 
 def encoded_reply(data: st.DataObject, procedure: Procedure) -> tuple[Any, bytes]:
-    sent = data.draw(answer(procedure.fop, ANSWERS[procedure.fop]))
+    sent = data.draw(answer(procedure.fop, REPLY_CLASSES[procedure.fop]))
     body = procedure.encode_reply(sent, 7)
     return sent, body + sent.data if procedure.reads else body
 
@@ -50,34 +50,34 @@ def read_request(procedure: Procedure, body: bytes) -> tuple[list[Any], Any]:
     return procedure.arguments(values, lambda gfid, number: Fd(gfid)), procedure.xdata(values)
 
 
-@many
+@more_examples
 @given(fop=st.sampled_from(FOPS), data=st.data())
-def test_a_request_arrives_as_it_was_sent(fop: str, data: st.DataObject) -> None:
+def test_request_encoding_round_trips(fop: str, data: st.DataObject) -> None:
     args, sent, body = encoded_request(data, BY_FOP[fop])
 
-    arrived, arrived_xdata = read_request(BY_FOP[fop], body)
+    decoded, decoded_xdata = read_request(BY_FOP[fop], body)
 
-    assert plain(arrived) == plain(args)
-    assert plain(arrived_xdata) == plain(sent)
+    assert plain(decoded) == plain(args)
+    assert plain(decoded_xdata) == plain(sent)
 
 
-@many
+@more_examples
 @given(fop=st.sampled_from(FOPS), data=st.data())
-def test_a_reply_arrives_as_it_was_sent(fop: str, data: st.DataObject) -> None:
+def test_reply_encoding_round_trips(fop: str, data: st.DataObject) -> None:
     procedure = BY_FOP[fop]
     sent, body = encoded_reply(data, procedure)
 
     if procedure.opens:
-        arrived, number = procedure.decode_opened(Reader(body))
+        decoded, number = procedure.decode_opened(Reader(body))
         assert number == 7
     else:
-        arrived = procedure.decode_reply(Reader(body))
+        decoded = procedure.decode_reply(Reader(body))
 
-    assert plain(arrived) == plain(sent)
+    assert plain(decoded) == plain(sent)
 
 
 @pytest.mark.parametrize("fop", FOPS)
-def test_a_failure_arrives_with_its_errno_and_the_length_of_an_empty_reply(fop: str) -> None:
+def test_failure_reply_preserves_errno(fop: str) -> None:
     body = BY_FOP[fop].encode_failure(39)
 
     with pytest.raises(OSError) as caught:
@@ -86,15 +86,15 @@ def test_a_failure_arrives_with_its_errno_and_the_length_of_an_empty_reply(fop: 
 
 
 @given(flags=st.sampled_from([os.O_RDWR, os.O_WRONLY | os.O_APPEND]), sync=st.sampled_from([os.O_SYNC, os.O_DSYNC]))
-def test_sync_is_one_bit_on_the_wire(flags: int, sync: int) -> None:
+def test_sync_and_dsync_share_one_wire_flag(flags: int, sync: int) -> None:
     assert flags_to_wire(flags | sync) == flags | 0o10000
     assert flags_from_wire(flags_to_wire(flags | sync)) == flags | os.O_SYNC
 
 
-# --- cut into pieces -------------------------------------------------------------------------------------------------
+# --- record framing ---------------------------------------------------------------------------------------------------
 
 
-def fed(stream: bytes, cuts: list[int]) -> list[bytes]:
+def records_from_chunks(stream: bytes, cuts: list[int]) -> list[bytes]:
     records = Records()
     found: list[bytes] = []
     edges = sorted({0, len(stream), *(cut % (len(stream) + 1) for cut in cuts)})
@@ -108,26 +108,26 @@ def fed(stream: bytes, cuts: list[int]) -> list[bytes]:
 
 
 @given(st.lists(st.binary(max_size=200), max_size=6), st.lists(st.integers(0, 5000), max_size=20))
-def test_any_cutting_of_the_bytes_gives_the_same_records(bodies: list[bytes], cuts: list[int]) -> None:
+def test_records_are_independent_of_stream_chunking(bodies: list[bytes], cuts: list[int]) -> None:
     stream = b"".join((LAST | len(body)).to_bytes(4, "big") + body for body in bodies)
 
-    assert fed(stream, cuts) == bodies
+    assert records_from_chunks(stream, cuts) == bodies
 
 
 @given(st.lists(st.binary(max_size=50), min_size=1, max_size=FRAGMENTS_MAX), st.lists(st.integers(0, 5000), max_size=9))
-def test_fragments_are_joined(parts: list[bytes], cuts: list[int]) -> None:
+def test_record_fragments_are_reassembled(parts: list[bytes], cuts: list[int]) -> None:
     marks = [len(part) for part in parts[:-1]] + [LAST | len(parts[-1])]
     stream = b"".join(mark.to_bytes(4, "big") + part for mark, part in zip(marks, parts, strict=True))
 
-    assert fed(stream + stream, cuts) == [b"".join(parts)] * 2
+    assert records_from_chunks(stream + stream, cuts) == [b"".join(parts)] * 2
 
 
-def test_a_record_that_is_too_long_is_refused_by_its_mark_alone() -> None:
+def test_oversized_record_is_refused_from_its_header() -> None:
     with pytest.raises(ProtocolError, match="2147483647 bytes"):
         Records().feed(b"\xff\xff\xff\xff")
 
 
-def test_a_record_whose_fragments_add_up_to_too_much_is_refused() -> None:
+def test_record_with_oversized_fragment_total_is_refused() -> None:
     records = Records(limit=100)
     records.feed((60).to_bytes(4, "big") + bytes(60))
 
@@ -135,12 +135,12 @@ def test_a_record_whose_fragments_add_up_to_too_much_is_refused() -> None:
         records.feed((60).to_bytes(4, "big"))
 
 
-def test_a_record_of_endless_fragments_is_refused() -> None:
+def test_record_with_too_many_fragments_is_refused() -> None:
     with pytest.raises(ProtocolError, match="fragments"):
         Records().feed(bytes(4) * (FRAGMENTS_MAX + 1))
 
 
-def test_no_memory_is_taken_for_bytes_that_are_only_announced() -> None:
+def test_announced_record_length_allocates_no_memory() -> None:
     records = Records()
     records.feed((LAST | 16 * 1024 * 1024).to_bytes(4, "big") + b"x")
 
@@ -149,7 +149,7 @@ def test_no_memory_is_taken_for_bytes_that_are_only_announced() -> None:
     assert len(records._record) == 1
 
 
-# --- damaged ---------------------------------------------------------------------------------------------------------
+# --- corrupt messages -------------------------------------------------------------------------------------------------
 
 
 @st.composite
@@ -171,18 +171,18 @@ def damage(draw: st.DrawFn, body: bytes) -> bytes:
     return bytes(raw)
 
 
-@many
+@more_examples
 @given(fop=st.sampled_from(FOPS), data=st.data())
-def test_a_damaged_request_is_refused_in_order_or_read_as_another(fop: str, data: st.DataObject) -> None:
+def test_corrupt_request_raises_no_unexpected_exception(fop: str, data: st.DataObject) -> None:
     _, _, body = encoded_request(data, BY_FOP[fop])
 
     with suppress(ProtocolError, OSError):
         read_request(BY_FOP[fop], data.draw(damage(body)))
 
 
-@many
+@more_examples
 @given(fop=st.sampled_from(FOPS), data=st.data())
-def test_a_damaged_reply_is_refused_in_order_or_read_as_another(fop: str, data: st.DataObject) -> None:
+def test_corrupt_reply_raises_no_unexpected_exception(fop: str, data: st.DataObject) -> None:
     procedure = BY_FOP[fop]
     _, body = encoded_reply(data, procedure)
 
@@ -190,9 +190,9 @@ def test_a_damaged_reply_is_refused_in_order_or_read_as_another(fop: str, data: 
         plain(procedure.decode_reply(Reader(data.draw(damage(body)))))
 
 
-@many
+@more_examples
 @given(name=st.sampled_from(sorted(RECORDS)), data=st.data())
-def test_a_damaged_record_of_a_real_peer_is_refused_in_order(name: str, data: st.DataObject) -> None:
+def test_corrupt_glusterfs_record_raises_no_unexpected_exception(name: str, data: st.DataObject) -> None:
     with suppress(ProtocolError, OSError):
         for whole in Records().feed(data.draw(damage(record(name)))):
             reader = Reader(whole)
@@ -223,11 +223,11 @@ def read_any_reply(name: str, reader: Reader) -> None:
         BY_FOP[{"read": "readv"}.get(fop, fop)].decode_reply(reader)
 
 
-# --- the parts -------------------------------------------------------------------------------------------------------
+# --- dicts, credentials and opaque data -------------------------------------------------------------------------------
 
 
 @given(xdata)
-def test_a_dict_says_its_own_size(values: dict[str, Any] | None) -> None:
+def test_encoded_dict_declares_its_size_and_round_trips(values: dict[str, Any] | None) -> None:
     raw = codecs.encode(values)
 
     assert int.from_bytes(raw[:4], "big") == len(raw) - 12
@@ -236,8 +236,8 @@ def test_a_dict_says_its_own_size(values: dict[str, Any] | None) -> None:
     assert bytes(reader.rest()) == b"payload"
 
 
-def test_a_dict_belongs_to_the_message_that_brought_it() -> None:
-    """Equal bytes are decoded once. Still, what one caller changes, no other caller sees."""
+def test_decoded_dicts_share_no_mutable_state() -> None:
+    """Decoding is cached by the encoded bytes, but one caller's changes must not reach another."""
     raw = codecs.encode({"counter": 1, "attributes": Iatt(Gfid(b"1" * 16), Stat())})
     for short in (raw, codecs.encode({"counter": 1})):
         first, second = (codecs.decode(Reader(short)) for _ in range(2))
@@ -254,7 +254,7 @@ def test_a_dict_belongs_to_the_message_that_brought_it() -> None:
 @given(
     st.dictionaries(st.text("abc-.", min_size=1, max_size=9), st.text("abc ", max_size=9) | st.integers(), max_size=5)
 )
-def test_an_old_dict_is_text(values: dict[str, str | int]) -> None:
+def test_legacy_dict_values_round_trip_as_text(values: dict[str, str | int]) -> None:
     read = codecs.decode_old(codecs.encode_old(values))
 
     assert {key: codecs.old_text(read, key) for key in read} == {key: str(value) for key, value in values.items()}
@@ -271,15 +271,15 @@ def test_an_old_dict_is_text(values: dict[str, str | int]) -> None:
         stamp_flags=st.integers(0, 63),
     )
 )
-def test_a_caller_arrives_with_as_many_groups_as_fit(call: Call) -> None:
+def test_credential_round_trips_with_groups_that_fit(call: Call) -> None:
     head = rpc.fop_call(9, 1, call, call.lk_owner, 0)
     header = rpc.parse_call(Reader(head[4:]))
-    arrived = rpc.read_credential(header, "")
+    decoded = rpc.read_credential(header, "")
 
-    assert arrived is not None
+    assert decoded is not None
     fitting = call.groups[: 91 - len(call.lk_owner)]
-    assert (arrived.uid, arrived.gid, arrived.pid, arrived.groups) == (call.uid, call.gid, call.pid, fitting)
-    assert (arrived.lk_owner, arrived.stamp_ns, arrived.stamp_flags) == (call.lk_owner, call.stamp_ns, call.stamp_flags)
+    assert (decoded.uid, decoded.gid, decoded.pid, decoded.groups) == (call.uid, call.gid, call.pid, fitting)
+    assert (decoded.lk_owner, decoded.stamp_ns, decoded.stamp_flags) == (call.lk_owner, call.stamp_ns, call.stamp_flags)
     assert len(header.credential) <= rpc.CREDENTIAL_BYTES_MAX
 
 
@@ -291,7 +291,7 @@ def test_a_caller_arrives_with_as_many_groups_as_fit(call: Call) -> None:
         ("2147483647 bytes", WORD.pack(2**31 - 1)),
     ],
 )
-def test_opaque_bytes_that_are_not_whole_are_refused(why: str, raw: bytes) -> None:
+def test_malformed_opaque_data_is_refused(why: str, raw: bytes) -> None:
     with pytest.raises(ProtocolError, match=why):
         Reader(raw).opaque(1000)
 
@@ -310,11 +310,11 @@ PAIR = opaque(b"key\0") + WORD.pack(2) + bytes(8)
         codecs.HEAD.pack(0, 5, 0),
         codecs.HEAD.pack(20, 1, 1) + opaque(b"key\0") + WORD.pack(10) + bytes(8),  # no such type
         codecs.HEAD.pack(20, 1, 1) + opaque(b"keys") + WORD.pack(2) + bytes(8),  # no NUL at its end
-        codecs.HEAD.pack(20, 1, 1) + opaque(b"k\0y\0") + WORD.pack(2) + bytes(8),  # one too many
+        codecs.HEAD.pack(20, 1, 1) + opaque(b"k\0y\0") + WORD.pack(2) + bytes(8),  # embedded NUL
         codecs.HEAD.pack(len(PAIR) * 8193, 8193, 8193) + PAIR * 8193,
     ],
 )
-def test_a_dict_that_contradicts_itself_is_refused(raw: bytes) -> None:
+def test_malformed_dict_is_refused(raw: bytes) -> None:
     with pytest.raises(ProtocolError):
         codecs.decode(Reader(raw))
 
@@ -330,27 +330,27 @@ def test_a_dict_that_contradicts_itself_is_refused(raw: bytes) -> None:
         WORD.pack(1) + codecs.PAIR.pack(1, 2) + b"kXvv",
     ],
 )
-def test_an_old_dict_that_contradicts_itself_is_refused(raw: bytes) -> None:
+def test_malformed_legacy_dict_is_refused(raw: bytes) -> None:
     with pytest.raises(ProtocolError):
         codecs.decode_old(raw)
 
 
-def test_of_more_groups_than_fit_the_first_are_sent() -> None:
+def test_credential_truncates_excess_groups() -> None:
     call = Call(groups=tuple(range(200)), lk_owner=b"12345678")
     head = rpc.fop_call(1, 1, call, call.lk_owner, 0)
-    arrived = rpc.read_credential(rpc.parse_call(Reader(head[4:])), "")
+    decoded = rpc.read_credential(rpc.parse_call(Reader(head[4:])), "")
 
-    assert arrived is not None
-    assert arrived.groups == tuple(range(83))
+    assert decoded is not None
+    assert decoded.groups == tuple(range(83))
 
 
-def test_every_fop_that_can_travel_is_in_the_table() -> None:
+def test_procedure_table_covers_every_fop_except_getspec() -> None:
     from volgraph.graph import FOPS as ALL
 
     assert set(BY_FOP) - {"release", "releasedir"} == set(ALL) - {"getspec"}
 
 
-def test_no_dict_costs_a_constant() -> None:
+def test_absent_dict_encodes_to_shared_constant() -> None:
     assert codecs.encode(None) is codecs.NULL_DICT
     assert codecs.decode(Reader(codecs.NULL_DICT)) is None
     assert Gfid(bytes(16)) == bytes(16)

@@ -1,4 +1,4 @@
-"""What several simulations need."""
+"""Fixtures for the simulations."""
 
 from collections.abc import Callable
 
@@ -10,8 +10,8 @@ from volgraph.translators.cluster.afr.membership.generations import Generations
 
 
 @pytest.fixture
-def no_milestones(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For a history in which a loss of power takes names: a milestone syncs the root, and would save them."""
+def no_generation_updates(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disable generation number updates. They sync the root, and would save entries that a power loss should drop."""
     monkeypatch.setattr(Generations, "changed", lambda self: None)
 
 

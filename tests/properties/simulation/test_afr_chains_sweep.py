@@ -1,7 +1,8 @@
-"""cluster/afr under every schedule of faults, over children that take several fops in one message. A fault may come at
-each fop in it: the child refuses it, or the connection breaks before it or behind it.
+"""Fault sweeps of cluster/afr over children that accept a chain of fops in one message.
 
-After a refusal the change takes its locks a second time. So no child refuses an unlock: the lock would stay."""
+Any fop of a chain may be refused, or the connection may break before or after it. After a refusal the change locks
+again, so unlocks are never refused: the lock would leak.
+"""
 
 from collections.abc import Sequence
 
@@ -52,20 +53,24 @@ VARIANTS = named(
 @sweeps(
     "faults_max", ci={1: [*EACH_KIND, *VARIANTS], 2: [WRITEV, CREATE]}, soak={3: ONE_TRANSACTION, 2: TWO_TRANSACTIONS}
 )
-def test_two_replicas(operation: Operation, faults_max: int, verify: Verify) -> None:
+def test_chained_fops_tolerate_faults_on_two_replicas(operation: Operation, faults_max: int, verify: Verify) -> None:
     verify(sweep(chained_mirror, operation, 2, faults_max=faults_max, fates=FATES))
 
 
 @sweeps("faults_max", ci={1: EACH_KIND}, soak={2: CHANGES})
-def test_two_replicas_of_which_the_first_is_needed(operation: Operation, faults_max: int, verify: Verify) -> None:
+def test_chained_fops_tolerate_faults_on_pair_with_auto_quorum(
+    operation: Operation, faults_max: int, verify: Verify
+) -> None:
     verify(sweep(chained_majority, operation, 2, quorum=Majority(2), faults_max=faults_max, fates=FATES))
 
 
 @sweeps("drawn", ci={40: EACH_KIND}, soak={1000: CHANGES})
-def test_three_replicas_with_random_faults(operation: Operation, drawn: int, verify: Verify) -> None:
+def test_chained_fops_tolerate_random_faults_on_three_replicas(
+    operation: Operation, drawn: int, verify: Verify
+) -> None:
     verify(sweep(chained_majority, operation, 3, drawn=drawn, seed=1, fates=FATES))
 
 
 @sweeps("faults_max", ci={1: EACH_KIND}, soak={2: ONE_TRANSACTION, 1: TWO_TRANSACTIONS})
-def test_three_replicas(operation: Operation, faults_max: int, verify: Verify) -> None:
+def test_chained_fops_tolerate_faults_on_three_replicas(operation: Operation, faults_max: int, verify: Verify) -> None:
     verify(sweep(chained_majority, operation, 3, quorum=Majority(3), faults_max=faults_max, fates=FATES))

@@ -54,11 +54,10 @@ def pair_of_pairs(children: Sequence[Translator], quorum: str = "none", laggard_
 
 
 pair_of_strict_pairs = partial(pair_of_pairs, quorum="auto")
-"""What an afr does above is several changes to a pair below: three faults in these are enough to split a pair of which
-any copy is enough."""
+"""One change of the outer mirror is several changes to an inner pair, so three faults can split a quorumless pair."""
 
 
-pair_of_impatient_pairs = partial(pair_of_pairs, laggard_timeout=1.0)
+pairs_with_straggler_timeout = partial(pair_of_pairs, laggard_timeout=1.0)
 
 
 def nested(
@@ -94,7 +93,9 @@ def test_two_replicas_tolerate_every_single_fault(operation):
     ci={2: [*EACH_KIND, *named("append", "writev and fsync", "rmdir")], 3: [WRITEV]},
     soak={None: ONE_TRANSACTION, 3: TWO_TRANSACTIONS},
 )
-def test_two_replicas(operation: Operation, faults_max: int | None, verify: Verify) -> None:
+def test_two_replicas_keep_invariants_under_multiple_faults(
+    operation: Operation, faults_max: int | None, verify: Verify
+) -> None:
     report = sweep(mirror, operation, 2, faults_max=faults_max)
 
     verify(report)
@@ -103,27 +104,33 @@ def test_two_replicas(operation: Operation, faults_max: int | None, verify: Veri
 
 
 @sweeps("faults_max", ci={1: EACH_KIND, 2: [WRITEV, CREATE, REPLACE]}, soak={3: CHANGES})
-def test_two_replicas_of_which_the_first_is_needed(operation: Operation, faults_max: int, verify: Verify) -> None:
+def test_pair_with_auto_quorum_keeps_invariants_under_faults(
+    operation: Operation, faults_max: int, verify: Verify
+) -> None:
     verify(sweep(majority, operation, 2, quorum=Majority(2), faults_max=faults_max))
 
 
 @sweeps("faults_max", ci={1: EACH_KIND}, soak={4: ONE_TRANSACTION, 3: TWO_TRANSACTIONS})
-def test_three_replicas(operation: Operation, faults_max: int, verify: Verify) -> None:
+def test_three_replicas_keep_invariants_under_faults(operation: Operation, faults_max: int, verify: Verify) -> None:
     verify(sweep(majority, operation, 3, quorum=Majority(3), faults_max=faults_max))
 
 
 @sweeps("drawn", ci={25: [*MORE_KINDS, *SIZE_CHANGES]}, soak={1000: CHANGES})
-def test_three_replicas_with_random_faults(operation: Operation, drawn: int, verify: Verify) -> None:
+def test_three_replicas_keep_invariants_under_random_faults(operation: Operation, drawn: int, verify: Verify) -> None:
     verify(sweep(majority, operation, 3, drawn=drawn, seed=1))
 
 
 @sweeps("faults_max", ci={1: [*MORE_KINDS, *SIZE_CHANGES]}, soak={1: CHANGES})
-def test_two_replicas_and_an_arbiter(operation: Operation, faults_max: int, verify: Verify) -> None:
+def test_two_replicas_with_arbiter_tolerate_single_faults(
+    operation: Operation, faults_max: int, verify: Verify
+) -> None:
     verify(sweep(half, operation, 3, faults_max=faults_max, invariants=WITHOUT_QUORUMS))
 
 
 @sweeps("faults_max", ci={1: MORE_KINDS}, soak={1: CHANGES})
-def test_one_replica_and_an_arbiter(operation: Operation, faults_max: int, verify: Verify) -> None:
+def test_one_replica_with_arbiter_tolerates_single_faults(
+    operation: Operation, faults_max: int, verify: Verify
+) -> None:
     verify(sweep(half, operation, 2, quorum=Majority(2), faults_max=faults_max, invariants=WITHOUT_QUORUMS))
 
 
@@ -136,7 +143,9 @@ def test_one_replica_and_an_arbiter(operation: Operation, faults_max: int, verif
     ci={1: [*MORE_KINDS, *named("writev and fsync", "mknod, then unlink")], 2: [WRITEV]},
     soak={2: CHANGES},
 )
-def test_two_replicas_with_late_replies(operation: Operation, faults_max: int, quorum: str, verify: Verify) -> None:
+def test_two_replicas_keep_invariants_with_late_replies(
+    operation: Operation, faults_max: int, quorum: str, verify: Verify
+) -> None:
     report = late(operation, 2, quorum, faults_max=faults_max)
 
     verify(report)
@@ -144,21 +153,20 @@ def test_two_replicas_with_late_replies(operation: Operation, faults_max: int, q
         assert report.schedules > 1000
 
 
-def test_the_only_copy_that_has_new_attributes_is_no_laggard_when_the_contents_are_settled() -> None:
-    """The other copy missed the attributes, and is good for the contents alone: clients would read old attributes from
-    it."""
+def test_only_replica_with_new_attributes_is_not_dropped_as_straggler() -> None:
+    """The other replica has the data but missed the attributes, so clients would read stale ones from it."""
     operation = FSETATTR_WITH_SIZE
     fates = {Phase.OP: (OK, REQUEST_LOST), Phase.POST_OP: (OK, REPLY_LATE), Phase.UNLOCK: (OK, REPLY_LATE)}
     nothing_broken(late(operation, 2, fates=fates, faults_max=2))
 
 
 @sweeps("drawn", ci={60: EACH_KIND}, soak={0: CHANGES})
-def test_three_replicas_with_late_replies(operation: Operation, drawn: int, verify: Verify) -> None:
+def test_three_replicas_keep_invariants_with_late_replies(operation: Operation, drawn: int, verify: Verify) -> None:
     """With `drawn` 0, every schedule of two faults is tried."""
     verify(late(operation, 3, "auto", faults_max=2, drawn=drawn, seed=1))
 
 
-def test_a_heal_by_the_read_after_a_change_needs_no_quorum_of_sinks() -> None:
+def test_heal_triggered_by_read_needs_no_quorum_of_sinks() -> None:
     """One replica misses the file. While another owes its unlock reply, the client's read recreates the file there."""
     (operation,) = named("mknod with contents")
     fates = {Phase.OP: (OK, failing(errno.EIO)), Phase.UNLOCK: (OK, LATE)}
@@ -169,18 +177,18 @@ def test_a_heal_by_the_read_after_a_change_needs_no_quorum_of_sinks() -> None:
 
 
 @sweeps("drawn", ci={40: MORE_KINDS}, soak={0: CHANGES})
-def test_a_pair_of_pairs_with_two_faults(operation: Operation, drawn: int, verify: Verify) -> None:
+def test_nested_pairs_tolerate_two_faults(operation: Operation, drawn: int, verify: Verify) -> None:
     verify(nested(operation, faults_max=2, drawn=drawn))
 
 
 @sweeps("drawn", ci={15: EACH_KIND}, soak={3000: CHANGES, 0: [WRITEV, CREATE]})
-def test_a_pair_of_strict_pairs_with_three_faults(operation: Operation, drawn: int, verify: Verify) -> None:
+def test_nested_pairs_with_quorum_tolerate_three_faults(operation: Operation, drawn: int, verify: Verify) -> None:
     verify(nested(operation, faults_max=3, drawn=drawn, replicate=pair_of_strict_pairs))
 
 
 @sweeps("drawn", ci={30: EACH_KIND}, soak={0: CHANGES})
-def test_a_pair_of_pairs_with_a_late_reply(operation: Operation, drawn: int, verify: Verify) -> None:
-    verify(nested(operation, 1, drawn=drawn, replicate=pair_of_impatient_pairs, fates=LATE_TOO))
+def test_nested_pairs_tolerate_late_reply(operation: Operation, drawn: int, verify: Verify) -> None:
+    verify(nested(operation, 1, drawn=drawn, replicate=pairs_with_straggler_timeout, fates=LATE_TOO))
 
 
 # --- faults during a heal --------------------------------------------------------------------------------------------
@@ -189,12 +197,12 @@ MANY_FILES = (WRITE_THREE, MAKE_THREE)
 
 
 @sweeps("faults_max", ci={1: [*EACH_KIND, SYMLINK, WRITE_THREE]}, soak={1: MANY_FILES, 2: CHANGES})
-def test_a_heal_of_two_replicas(operation: Operation, faults_max: int, verify: Verify) -> None:
+def test_heal_of_two_replicas_tolerates_faults(operation: Operation, faults_max: int, verify: Verify) -> None:
     verify(sweep_heal(mirror, operation, 2, faults_max=faults_max))
 
 
 @sweeps("drawn", ci={15: EACH_KIND, 60: [MAKE_THREE]}, soak={0: [*CHANGES, *MANY_FILES]})
-def test_a_heal_of_three_replicas(operation: Operation, drawn: int, verify: Verify) -> None:
+def test_heal_of_three_replicas_tolerates_single_faults(operation: Operation, drawn: int, verify: Verify) -> None:
     """With `drawn` 0, every single fault is tried."""
     verify(sweep_heal(majority, operation, 3, drawn=drawn, seed=1))
 
@@ -202,13 +210,13 @@ def test_a_heal_of_three_replicas(operation: Operation, drawn: int, verify: Veri
 @pytest.mark.parametrize(
     "operation", soak_except([*MORE_KINDS, *MANY_FILES], ci=[*EACH_KIND, WRITE_THREE]), ids=name_of
 )
-def test_a_heal_of_two_replicas_and_an_arbiter(operation: Operation, verify: Verify) -> None:
+def test_heal_with_arbiter_tolerates_single_faults(operation: Operation, verify: Verify) -> None:
     verify(sweep_heal(half, operation, 3))
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("operation", MANY_FILES, ids=name_of)
-def test_a_heal_of_many_files_with_two_random_faults(operation: Operation, verify: Verify) -> None:
+def test_batch_heal_tolerates_two_random_faults(operation: Operation, verify: Verify) -> None:
     verify(sweep_heal(mirror, operation, 2, faults_max=2, drawn=3000))
     verify(sweep_heal(majority, operation, 3, faults_max=2, drawn=3000))
 
@@ -217,7 +225,7 @@ def test_a_heal_of_many_files_with_two_random_faults(operation: Operation, verif
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.id)
-def test_a_planted_bug_is_found(mutant: Mutant) -> None:
+def test_planted_replication_bug_is_detected(mutant: Mutant) -> None:
     found = hunt(mutant)
     print(found)
 
@@ -225,6 +233,6 @@ def test_a_planted_bug_is_found(mutant: Mutant) -> None:
 
 
 @pytest.mark.parametrize("mutant", [each for each in MUTANTS if each not in TREES], ids=lambda mutant: mutant.id)
-def test_the_hunt_for_a_planted_bug_finds_nothing_without_it(mutant: Mutant) -> None:
+def test_planted_bug_check_passes_on_unmodified_code(mutant: Mutant) -> None:
     """The controls of `TREES` are unit tests, which run the same scenarios."""
     assert mutant.hunt() == ""

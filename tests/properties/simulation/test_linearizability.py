@@ -63,7 +63,7 @@ def test_steps_on_paths_need_the_linearizable_check():
         simulate(brick("a"), [[Step(0, Do.MKDIR, b"d")]])
 
 
-def test_run_is_reproducible():
+def test_linearizable_simulation_is_reproducible():
     tree = strict_mirror()
     plan = tree, [steps[:6] for steps in draw_path_workload(1)], draw_outages(1, tree)[:40]
 
@@ -71,7 +71,7 @@ def test_run_is_reproducible():
 
 
 @pytest.mark.parametrize(("replicas", "seed"), cases(4, 1, 300))
-def test_three_clients_under_random_faults(replicas, seed):
+def test_three_clients_stay_linearizable_under_random_faults(replicas, seed):
     tree = strict_mirror(replicas, self_heal_daemon=seed % 4 == 3)
     backend = "trio" if seed % 8 == 2 else "asyncio"
 
@@ -96,7 +96,7 @@ def test_rolling_outages_cause_no_refusal(replicas, seed):
 
 
 @pytest.mark.parametrize(("replicas", "seed"), cases(6, 1, 500))
-def test_random_schedule_of_interruptions(replicas, seed):
+def test_random_interruption_schedules_stay_linearizable(replicas, seed):
     schedule = draw_schedule(seed, replicas)
 
     assert not failure_report(play(schedule, seed)), schedule
@@ -120,7 +120,7 @@ def draw_contention(seed, replicas):
 
 
 @pytest.mark.parametrize(("replicas", "seed"), cases(4, 1, 300))
-def test_contending_clients_on_failing_disks(replicas, seed):
+def test_contending_clients_stay_linearizable_on_failing_disks(replicas, seed):
     tree = strict_mirror(replicas, self_heal_daemon=seed % 4 == 3)
 
     assert not failure_report(simulate(tree, *draw_contention(seed, replicas), seed, linearizable=True))
@@ -128,7 +128,7 @@ def test_contending_clients_on_failing_disks(replicas, seed):
 
 @pytest.mark.parametrize("examples", [1, soak(50)])
 @pytest.mark.parametrize("tree", [served(strict_mirror()), node(Shard, strict_mirror())], ids=["served", "shard"])
-def test_stack_over_the_mirror(tree, examples):
+def test_stack_above_strict_mirror_stays_linearizable(tree, examples):
     testing.check_simulation(tree, linearizable=True, examples=examples, seed=1)
 
 
@@ -138,5 +138,5 @@ REGRESSIONS = {
 
 
 @pytest.mark.parametrize("name", REGRESSIONS)
-def test_schedule(name):
+def test_regression_schedule_stays_linearizable(name):
     assert failures(REGRESSIONS[name]) == []

@@ -1,4 +1,4 @@
-"""`play` shows what happens in a scene, and `hunt` finds a scene that breaks a promise."""
+"""`check_consistency` finds a scene that violates a guarantee, and its report shows what happened."""
 
 import asyncio
 import errno
@@ -29,7 +29,7 @@ def no_quorum(copies):
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_split_brain_is_shown(backend):
+def test_scene_report_shows_split_brain_timeline(backend):
     story = play(SPLIT_BRAIN, no_quorum, backend=backend)
 
     happened = [line.split(maxsplit=1)[1] for line in str(story).splitlines()[2:]]
@@ -52,7 +52,7 @@ def test_split_brain_is_shown(backend):
     assert story.svg().count("get x: EIO") == 2
 
 
-def test_hunt_finds_the_split_brain_by_itself():
+def test_consistency_check_finds_and_shrinks_split_brain():
     with pytest.raises(Broken) as caught:
         hunt(no_quorum, scenes=1000)
 
@@ -60,7 +60,7 @@ def test_hunt_finds_the_split_brain_by_itself():
     assert "cannot be read although all disks are back" in caught.value.story
 
 
-def test_three_copies_have_no_split_brain_and_equal_seeds_give_equal_stories():
+def test_three_replicas_avoid_split_brain_reproducibly():
     stories = [str(play(SPLIT_BRAIN, lambda copies: Afr("mirror", copies), copies=3, seed=4)) for _ in range(2)]
 
     assert stories[0] == stories[1]
@@ -68,7 +68,7 @@ def test_three_copies_have_no_split_brain_and_equal_seeds_give_equal_stories():
 
 
 @pytest.mark.parametrize(
-    ("scene", "told"),
+    ("scene", "message"),
     [
         ("one put", "'one put': write it like '0 one put x' or '10 a power'"),
         ("now one put x", "start with the time in seconds, such as 10, not 'now'"),
@@ -82,11 +82,11 @@ def test_three_copies_have_no_split_brain_and_equal_seeds_give_equal_stories():
         ("0 one dies b", "'dies' takes no argument"),
     ],
 )
-def test_a_wrong_line_is_told_with_what_could_stand_there(scene, told):
+def test_scene_syntax_error_names_valid_alternatives(scene, message):
     with pytest.raises(ValueError) as caught:
         play(f"0 one put x\n{scene}", no_quorum)
 
-    assert told in str(caught.value)
+    assert message in str(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_a_wrong_line_is_told_with_what_could_stand_there(scene, told):
         ("writing back", 11),
     ],
 )
-def test_a_defect_of_a_quorum_is_found_in_a_small_scene(without, lines):
+def test_quorum_store_bug_shrinks_to_small_scene(without, lines):
     with pytest.raises(Broken) as caught:
         hunt(store=broken(without), copies=3, scenes=1000)
 
@@ -124,7 +124,7 @@ class AcknowledgesEarly(Quorum):
 @pytest.mark.parametrize(
     "store", [broken("fsync of the name"), broken("most of the disks"), AcknowledgesOneCopy, AcknowledgesEarly]
 )
-def test_the_first_scenes_show_the_best_known_faults(store, monkeypatch):
+def test_fixed_scenes_detect_common_store_bugs(store, monkeypatch):
     monkeypatch.setattr("volgraph.testing.simulation.consistency.PLAYS_MAX", 0)
     monkeypatch.setattr(
         "volgraph.testing.simulation.consistency.draw", lambda *_: pytest.fail("it needs a drawn scene")
@@ -144,7 +144,7 @@ def test_the_first_scenes_show_the_best_known_faults(store, monkeypatch):
         ),
     ],
 )
-def test_a_bare_disk_keeps_its_promises(scene):
+def test_single_disk_passes_edge_case_scenes(scene):
     assert not play(scene, lambda disks: disks[0], copies=1).wrong
 
 
@@ -152,7 +152,7 @@ def test_a_bare_disk_keeps_its_promises(scene):
     ("acknowledged", "loss", "kind"),
     [(None, 4.5, ""), (None, 2.5, "back"), (None, 6.5, "back"), (3, 4.5, "lost"), (9, 4.5, "")],
 )
-def test_a_loss_of_power_excuses_only_a_put_that_was_not_acknowledged_and_read_before(acknowledged, loss, kind):
+def test_power_loss_may_undo_only_unacknowledged_put_read_earlier(acknowledged, loss, kind):
     done = [
         Done("one", "put", "x", 0, "x1", 1),
         Done("one", "put", "x", 2, "x2", acknowledged or 3, "" if acknowledged else "EIO"),
@@ -162,15 +162,15 @@ def test_a_loss_of_power_excuses_only_a_put_that_was_not_acknowledged_and_read_b
     assert getattr(wrong(done, True, [loss]), "kind", "") == kind
 
 
-def test_a_name_that_was_not_synced_is_lost_with_the_power():
+def test_unsynced_directory_entry_is_lost_on_power_loss():
     story = play("0 one put x; 0 a dies; 1 b power", store=broken("fsync of the name"), copies=3)
 
     assert "last read nothing" in story.wrong
     assert "though 'put x1' was acknowledged at 0." in story.wrong
 
 
-@pytest.mark.usefixtures("no_milestones")
-def test_a_program_on_one_volume_loses_a_name_that_it_has_not_synced():
+@pytest.mark.usefixtures("no_generation_updates")
+def test_mirror_loses_unsynced_entry_only_if_both_disks_lose_power():
     class Notes:
         def __init__(self, disks):
             (self.volume,) = disks
@@ -188,47 +188,47 @@ def test_a_program_on_one_volume_loses_a_name_that_it_has_not_synced():
 
 
 @pytest.mark.parametrize("scenes", [8, soak(1000)])
-def test_a_quorum_that_is_right_is_clean_and_the_search_tells_what_it_met(scenes):
-    hunted = hunt(store=Quorum, copies=3, scenes=scenes)
+def test_correct_quorum_store_passes_and_reports_fault_counts(scenes):
+    stats = hunt(store=Quorum, copies=3, scenes=scenes)
 
-    assert str(hunted).startswith(f"{scenes} scenes: ")
-    assert hunted.met["puts acknowledged"] >= scenes
-    assert hunted.met["losses of power"]
+    assert str(stats).startswith(f"{scenes} scenes: ")
+    assert stats.met["puts acknowledged"] >= scenes
+    assert stats.met["losses of power"]
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("strict", [False, True])
-def test_a_mirror_of_three_is_clean(strict):
+def test_mirror_of_three_passes_consistency_check(strict):
     hunt(lambda copies: Afr("mirror", copies, strict_reads=strict), copies=3, scenes=1000)
 
 
 @given(scenes(copies=3, clients=3, keys=["x", "other"]))
-def test_hypothesis_draws_scenes_that_can_be_played(scene):
+def test_generated_scenes_round_trip_through_parser(scene):
     assert text_of(read(scene, copies=3)) == scene
 
 
 @pytest.mark.soak
-def test_hypothesis_finds_a_scene_that_breaks_a_promise():
-    """It is not made smaller: that takes minutes, and is the business of Hypothesis."""
+def test_hypothesis_strategy_finds_failing_scene():
+    """Shrinking is off: it takes minutes, and would test only Hypothesis."""
     store = broken("most of the disks")
     quick = settings(phases=[Phase.generate], max_examples=1000)
     find(scenes(copies=3), lambda scene: bool(play(scene, store=store, copies=3).wrong), settings=quick)
 
 
-def test_a_replay_from_the_command_line_is_played_alone(monkeypatch):
+def test_command_line_replay_runs_only_that_scene(monkeypatch):
     monkeypatch.setattr(_options, "replay", "0 one put x")
 
     assert hunt(no_quorum).scenes == 1
 
 
-def test_a_search_that_the_command_line_cuts_short_says_so(monkeypatch):
+def test_command_line_example_limit_warns(monkeypatch):
     monkeypatch.setattr(_options, "examples", 2)
 
     with pytest.warns(UserWarning, match="limits this check to 2 of 200"):
         assert hunt(store=Quorum, copies=3).scenes == 2
 
 
-def test_a_search_says_what_it_needs():
+def test_consistency_check_rejects_invalid_arguments():
     with pytest.raises(ValueError, match="copies=0: choose 1 to 9 disks"):
         play("", no_quorum, copies=0)
     with pytest.raises(ValueError, match="copies=0: choose 1 to 9 disks"):
@@ -239,8 +239,8 @@ def test_a_search_says_what_it_needs():
         hunt(copies=3)
 
 
-class Kept:
-    """A right store on one disk, for others to go wrong."""
+class SingleDiskStore:
+    """A correct store on one disk, and the base class of the faulty ones."""
 
     def __init__(self, disks):
         self.disk = disks[0]
@@ -254,8 +254,8 @@ class Kept:
         return await self.disk.read_bytes(key) if await self.disk.exists(key) else None
 
 
-def test_an_error_that_is_no_refusal_is_found_and_told_with_its_line():
-    class Numbers(Kept):
+def test_unexpected_store_exception_is_reported_with_source_line():
+    class Numbers(SingleDiskStore):
         async def get(self, key):
             value = await super().get(key)
             return value and int(value[:3])
@@ -272,10 +272,10 @@ def test_an_error_that_is_no_refusal_is_found_and_told_with_its_line():
     assert isinstance(caught.value.__cause__, ValueError)
 
 
-def test_a_refusal_in_a_task_group_is_a_refusal():
-    class AtOnce(Kept):
+def test_oserror_in_task_group_counts_as_failed_operation():
+    class ConcurrentStore(SingleDiskStore):
         def __init__(self, disks):
-            self.stores = [Kept([disk]) for disk in disks]
+            self.stores = [SingleDiskStore([disk]) for disk in disks]
 
         async def put(self, key, value):
             async with asyncio.TaskGroup() as tasks:
@@ -285,37 +285,37 @@ def test_a_refusal_in_a_task_group_is_a_refusal():
         async def get(self, key):
             return await self.stores[0].get(key)
 
-    story = play("0 one put x; 1 b power; 2 one put x; 9 b back; 20 one put x", store=AtOnce)
+    story = play("0 one put x; 1 b power; 2 one put x; 9 b back; 20 one put x", store=ConcurrentStore)
 
     assert not story.wrong
     assert [str(each) for each in story.played.done[:3]] == ["put x1: ok", "put x2: ENOTCONN", "put x3: ok"]
 
 
-async def in_a_task_group(works):
+async def in_a_task_group(coroutines):
     async with asyncio.TaskGroup() as tasks:
-        for work in works:
+        for work in coroutines:
             tasks.create_task(work)
 
 
-async def in_a_timeout(works):
+async def in_a_timeout(coroutines):
     async with asyncio.timeout(20):
-        await in_a_task_group(works)
+        await in_a_task_group(coroutines)
 
 
-async def gathered(works):
-    await asyncio.wait_for(asyncio.gather(*works), 20)
+async def gathered(coroutines):
+    await asyncio.wait_for(asyncio.gather(*coroutines), 20)
 
 
-async def in_a_group_of_anyio(works):
+async def in_a_group_of_anyio(coroutines):
     with anyio.fail_after(20):
         async with anyio.create_task_group() as tasks:
-            for work in works:
+            for work in coroutines:
                 tasks.start_soon(lambda work: work, work)
 
 
-@pytest.mark.parametrize("at_once", [in_a_task_group, in_a_timeout, gathered, in_a_group_of_anyio])
-def test_a_client_may_die_while_its_store_writes_all_disks_at_once(at_once):
-    class AtOnce(Kept):
+@pytest.mark.parametrize("run_concurrently", [in_a_task_group, in_a_timeout, gathered, in_a_group_of_anyio])
+def test_client_kill_during_concurrent_disk_writes_is_simulated(run_concurrently):
+    class ConcurrentStore(SingleDiskStore):
         synced = True
 
         def __init__(self, disks):
@@ -323,7 +323,7 @@ def test_a_client_may_die_while_its_store_writes_all_disks_at_once(at_once):
             self.disks = disks
 
         async def put(self, key, value):
-            await at_once([self.write(disk, key, value) for disk in self.disks])
+            await run_concurrently([self.write(disk, key, value) for disk in self.disks])
 
         async def write(self, disk, key, value):
             await disk.write_bytes(f"{key}.new", value)
@@ -332,46 +332,48 @@ def test_a_client_may_die_while_its_store_writes_all_disks_at_once(at_once):
             if self.synced:
                 await disk.fsync("/")
 
-    class Forgets(AtOnce):
+    class SkipsDirectorySync(ConcurrentStore):
         synced = False
 
     for milliseconds in range(100, 120, 2):
         scene = f"0 one put x; 0.1 one put x; {milliseconds / 1000} one dies; 3 a power"
-        story = play(scene, store=AtOnce)
+        story = play(scene, store=ConcurrentStore)
 
         assert not story.wrong
         assert story.played.done[1].error == "killed"
-        assert "last read nothing" in play(scene, store=Forgets).wrong
+        assert "last read nothing" in play(scene, store=SkipsDirectorySync).wrong
 
 
-def test_a_timeout_is_a_refusal():
-    class Impatient(Kept):
+def test_timeout_counts_as_failed_operation():
+    class TimesOut(SingleDiskStore):
         async def put(self, key, value):
             async with asyncio.timeout(0.001):
                 await super().put(key, value)
 
-    assert str(play("0 one put x", store=Impatient).played.done[0]) == "put x1: TimeoutError"
+    assert str(play("0 one put x", store=TimesOut).played.done[0]) == "put x1: TimeoutError"
 
 
-def test_a_store_that_is_written_wrongly_is_told_how():
-    class Plain(Kept):
+def test_store_interface_mistakes_get_specific_hints():
+    class SyncPut(SingleDiskStore):
         def put(self, key, value): ...
 
-    class Text(Kept):
+    class ReturnsText(SingleDiskStore):
         async def get(self, key):
             return "x1"
 
-    assert "put() must be async: write `async def put`" in play("0 one put x", store=Plain).wrong
-    assert "get() must return the bytes that were put, or None, not 'x1'" in play("0 one put x", store=Text).wrong
-    with pytest.raises(TypeError, match="as store=Kept"):
-        hunt(Kept)
+    assert "put() must be async: write `async def put`" in play("0 one put x", store=SyncPut).wrong
+    assert (
+        "get() must return the bytes that were put, or None, not 'x1'" in play("0 one put x", store=ReturnsText).wrong
+    )
+    with pytest.raises(TypeError, match="as store=SingleDiskStore"):
+        hunt(SingleDiskStore)
     with pytest.raises(TypeError, match="the factory must return a translator, not None"):
         hunt(lambda disks: None)
 
 
 @pytest.mark.parametrize("scene", ["0 one loses a; 1 one put x", "0 one put x; 1 a full; 2 one put y"])
-def test_a_store_that_tries_again_without_a_pause_is_stopped(monkeypatch, scene):
-    class Hurries(Kept):
+def test_store_that_retries_without_pause_raises_livelock(monkeypatch, scene):
+    class RetriesWithoutPause(SingleDiskStore):
         async def put(self, key, value):
             while True:
                 with suppress(OSError):
@@ -379,12 +381,12 @@ def test_a_store_that_tries_again_without_a_pause_is_stopped(monkeypatch, scene)
 
     monkeypatch.setattr("volgraph.testing.simulation.consistency.STEPS_MAX", (200, 5000))
     with pytest.raises(SimLivelock, match="wait between attempts") as caught:
-        play(scene, store=Hurries, copies=1)
+        play(scene, store=RetriesWithoutPause, copies=1)
 
     assert caught.value.__notes__ == [f"in the scene {scene!r}"]
 
 
-def test_a_store_that_never_acknowledges_anything_proves_nothing():
+def test_check_fails_when_store_acknowledges_no_put():
     class Refuses:
         def __init__(self, disks): ...
 
@@ -397,22 +399,22 @@ def test_a_store_that_never_acknowledges_anything_proves_nothing():
         hunt(store=Refuses, scenes=3)
 
 
-def test_a_wrong_replay_is_shown_at_the_hunt_and_not_inside_of_it(monkeypatch):
+def test_invalid_replay_traceback_hides_kit_frames(monkeypatch):
     monkeypatch.setattr(_options, "replay", "power 3 without 3")
 
     with pytest.raises(ValueError, match="start with the time") as caught:
-        hunt(store=Kept)
+        hunt(store=SingleDiskStore)
 
     assert [entry.path for entry in caught.traceback.filter(caught)] == [Path(__file__)]
 
 
-def test_two_disk_names_in_one_word_are_not_a_disk():
+def test_scene_parser_rejects_concatenated_disk_names():
     with pytest.raises(ValueError, match="there is no 'ab'"):
         read("0 ab power", copies=2)
 
 
-def test_a_store_may_create_directories():
-    class Nested(Kept):
+def test_scene_report_lists_directories_created_by_store():
+    class Nested(SingleDiskStore):
         async def put(self, key, value):
             await self.disk.mkdir("logs")
             await super().put(key, value)

@@ -76,7 +76,7 @@ def test_faults_are_drawn_for_inner_nodes_and_bricks() -> None:
 
 
 @pytest.mark.parametrize("tree", [tiered(3), tiered(4, full=False)], ids=["depth 3", "depth 4"])
-def test_a_second_write_does_not_hang_if_the_lowest_links_are_the_slowest(tree: Tree) -> None:
+def test_second_write_does_not_hang_on_slow_leaf_links(tree: Tree) -> None:
     _, first, second, _ = durations(tree, *(Fault(0.0, Go.LATENCY, name, seconds=0.03) for name in tree.bricks()))
 
     assert 0.06 < first < 2
@@ -85,13 +85,13 @@ def test_a_second_write_does_not_hang_if_the_lowest_links_are_the_slowest(tree: 
 
 @pytest.mark.parametrize("server", ["n0", "n00"])
 @pytest.mark.parametrize("what", [Go.FREEZE, Go.LATE_REPLIES])
-def test_a_write_waits_for_a_server_that_is_seconds_late(what: Go, server: str) -> None:
+def test_write_waits_for_server_delayed_by_seconds(what: Go, server: str) -> None:
     _, delayed, later, _ = durations(tiered(2), Fault(4.0, what, server, seconds=4.0))
 
     assert later < 1 < delayed
 
 
-def test_writes_continue_without_an_inner_node_and_its_bricks_are_healed() -> None:
+def test_writes_stay_fast_when_inner_node_is_killed() -> None:
     assert max(durations(tiered(2), Fault(3.0, Go.KILL, "n1"))) < 1
 
 

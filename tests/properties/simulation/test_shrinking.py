@@ -1,4 +1,4 @@
-"""A run that broke a promise is made small: what is left breaks it again, and nothing of it can be spared."""
+"""A failing plan shrinks to a minimal one that violates the same invariant."""
 
 from typing import Any
 
@@ -16,38 +16,38 @@ SIDES = [Fault(5.0, Go.PARTITION, "b", 0), Fault(5.0, Go.PARTITION, "a", 1)]
 
 
 def split_by_a_partition(reads: int = 2) -> History:
-    """With much that has nothing to do with it."""
+    """Simulate a split-brain, with many irrelevant steps and faults."""
     before = [Step(1.0, Do.READ, b"x", number % 3) for number in range(reads)]
     workload = [[CREATE, *before, WRITE, Step(1.0, Do.LOOKUP, b"x")], [*before, WRITE, *before]]
     plan = [Fault(1.0, Go.CUT, "a"), *SIDES, Fault(6.0, Go.FULL, "a"), Fault(7.0, Go.ROOM, "a")]
     return simulate(MIRROR, workload, plan, seed=9)
 
 
-def test_what_is_left_of_a_plan_breaks_the_same_and_can_spare_nothing() -> None:
-    whole = split_by_a_partition()
-    small = shrink(whole, lambda tried: "heal-converges" in broken(tried))
+def test_shrunk_plan_is_minimal_and_violates_same_invariant() -> None:
+    original = split_by_a_partition()
+    shrunk = shrink(original, lambda tried: "heal-converges" in broken(tried))
 
-    assert "heal-converges" in broken(whole) & broken(small)
-    assert list(small.faults) == SIDES
-    assert [[step.do for step in steps] for steps in small.workload] == [[Do.CREATE, Do.WRITE], [Do.WRITE]]
-    assert sum(step.pause for step in small.workload[0]) == 102.0, "what is left keeps its time"
-    assert small.seed == whole.seed
-
-
-def test_a_run_that_breaks_nothing_is_given_back() -> None:
-    whole = simulate(MIRROR, [[CREATE]], [], seed=9)
-
-    assert shrink(whole) is whole
+    assert "heal-converges" in broken(original) & broken(shrunk)
+    assert list(shrunk.faults) == SIDES
+    assert [[step.do for step in steps] for steps in shrunk.workload] == [[Do.CREATE, Do.WRITE], [Do.WRITE]]
+    assert sum(step.pause for step in shrunk.workload[0]) == 102.0, "the remaining steps keep their times"
+    assert shrunk.seed == original.seed
 
 
-def test_whoever_looks_for_something_else_says_what() -> None:
-    small = shrink(split_by_a_partition(reads=1), lambda tried: any(event.error == "EIO" for event in tried.events))
+def test_shrink_returns_passing_run_unchanged() -> None:
+    original = simulate(MIRROR, [[CREATE]], [], seed=9)
 
-    assert any(event.error == "EIO" for event in small.events)
-    assert sum(map(len, small.workload)) <= 3
+    assert shrink(original) is original
 
 
-def test_a_failure_tells_the_smallest_plan_and_its_python() -> None:
+def test_shrink_accepts_custom_predicate() -> None:
+    shrunk = shrink(split_by_a_partition(reads=1), lambda tried: any(event.error == "EIO" for event in tried.events))
+
+    assert any(event.error == "EIO" for event in shrunk.events)
+    assert sum(map(len, shrunk.workload)) <= 3
+
+
+def test_failure_report_has_shrunk_plan_and_replay_code() -> None:
     assert_or_shrink(simulate(MIRROR, [[CREATE]], [], seed=9))
 
     with pytest.raises(AssertionError) as caught:
@@ -57,8 +57,8 @@ def test_a_failure_tells_the_smallest_plan_and_its_python() -> None:
         assert part in str(caught.value)
 
 
-def test_a_translator_of_ones_own_stands_in_the_tree() -> None:
-    """Its client does not hear what another one writes."""
+def test_simulation_detects_stale_reads_of_custom_translator() -> None:
+    """Its cache misses the writes of the other client."""
     reads = [Step(2.0, Do.READ, b"x"), Step(8.0, Do.READ, b"x")]
     run = simulate(node(Remembers, MIRROR), [[CREATE, Step(5.0, Do.WRITE, b"x")], reads])
 
@@ -66,8 +66,8 @@ def test_a_translator_of_ones_own_stands_in_the_tree() -> None:
     assert "Remembers remembers(afr mirror(a, b))" in str(run)
 
 
-def test_no_more_runs_are_made_than_were_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole, tried = split_by_a_partition(), []
+def test_shrink_respects_run_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    original, tried = split_by_a_partition(), []
 
     def counted(*plan: Any, **options: Any) -> History:
         tried.append(plan)
@@ -75,7 +75,7 @@ def test_no_more_runs_are_made_than_were_asked_for(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr("volgraph.testing.simulation.simulate.simulate", counted)
 
-    shrink(whole, runs_max=3)
+    shrink(original, runs_max=3)
 
     assert len(tried) == 3
 
@@ -89,7 +89,7 @@ def test_no_more_runs_are_made_than_were_asked_for(monkeypatch: pytest.MonkeyPat
     ],
     ids=str,
 )
-def test_a_plan_is_told_as_the_python_that_runs_it(tree: object) -> None:
+def test_printed_plan_evaluates_to_same_plan(tree: object) -> None:
     names: dict[str, Any] = {each.__name__: each for each in (Do, Fault, Go, Remembers, Step, afr, brick, node, unify)}
     found: dict[str, Any] = {}
     plan = draw_workload(3), draw_faults(3, MIRROR, count=12)
@@ -101,13 +101,13 @@ def test_a_plan_is_told_as_the_python_that_runs_it(tree: object) -> None:
     assert found == {"args": (tree, *plan), "seed": 3, "backend": "trio"}
 
 
-def test_unless_told_otherwise_an_invariant_is_broken_that_was_broken_before() -> None:
-    whole = split_by_a_partition(reads=1)
+def test_default_shrink_preserves_an_original_violation() -> None:
+    original = split_by_a_partition(reads=1)
 
-    assert broken(whole) & broken(shrink(whole, runs_max=10))
+    assert broken(original) & broken(shrink(original, runs_max=10))
 
 
-def test_a_plan_is_shrunk_and_printed_with_its_cluster_type() -> None:
+def test_shrunk_plan_keeps_and_prints_cluster_type() -> None:
     started: list[Cluster] = []
 
     class Custom(Cluster):
@@ -115,7 +115,7 @@ def test_a_plan_is_shrunk_and_printed_with_its_cluster_type() -> None:
             started.append(self)
             await super().start()
 
-    small = shrink(simulate(MIRROR, [[CREATE]], cluster_type=Custom), lambda tried: True, runs_max=1)
+    shrunk = shrink(simulate(MIRROR, [[CREATE]], cluster_type=Custom), lambda tried: True, runs_max=1)
 
     assert len(started) == 2
-    assert "cluster_type=Custom," in code(small)
+    assert "cluster_type=Custom," in code(shrunk)

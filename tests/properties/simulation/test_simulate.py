@@ -1,4 +1,4 @@
-"""Whole clusters under virtual time: equal seeds replay, and no fault breaks what replication promises."""
+"""Whole clusters on virtual time: runs are reproducible, and no fault violates the replication invariants."""
 
 import errno
 import os
@@ -38,7 +38,7 @@ from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.heal.daemon import HealDaemon
 from volgraph.translators.storage.memory import Keep
 
-FOR_LONG = TREES | {
+SOAK_TREES = TREES | {
     "strict tree of four": afr(
         "top",
         afr("left", brick("a"), brick("b"), strict=True),
@@ -48,17 +48,17 @@ FOR_LONG = TREES | {
     "strict mirror of three with two copies": afr(
         "mirror", brick("a"), brick("b"), brick("c"), strict=True, replicate="*:2"
     ),
-    "mirror of four with two copies, without patience": afr(
+    "mirror of four with two copies and straggler timeout": afr(
         "mirror", *map(brick, "abcd"), laggard_timeout=1.0, replicate="*:2"
     ),
-    "tree of four without patience": afr(
+    "tree of four with straggler timeout": afr(
         "top",
         afr("left", brick("a"), brick("b"), laggard_timeout=1.0),
         afr("right", brick("c"), brick("d"), laggard_timeout=1.0),
         laggard_timeout=1.0,
     ),
 }
-"""Those that the long search goes through."""
+"""The trees of the soak search."""
 both_backends = pytest.mark.parametrize("backend", BACKENDS)
 
 
@@ -74,7 +74,7 @@ both_backends = pytest.mark.parametrize("backend", BACKENDS)
         ],
     ),
 )
-def test_clusters_keep_their_promises_without_faults(name: str, backend: str) -> None:
+def test_clusters_keep_invariants_without_faults(name: str, backend: str) -> None:
     history = drawn(TREES[name], 1, backend, count=0)
 
     assert_invariants(history)
@@ -86,38 +86,37 @@ def test_clusters_keep_their_promises_without_faults(name: str, backend: str) ->
     [
         *((name, "asyncio", [0], 6) for name in TREES),
         *((name, "trio", [1], 6) for name in ("mirror of two", "strict mirror of three", "mirror of unifies")),
-        *(soak(name, backend, range(1000, 1300), 10) for name, backend in product(FOR_LONG, BACKENDS)),
+        *(soak(name, backend, range(1000, 1300), 10) for name, backend in product(SOAK_TREES, BACKENDS)),
     ],
 )
-def test_clusters_keep_their_promises_under_faults(name: str, backend: str, seeds: Iterable[int], count: int) -> None:
-    judged = 0
+def test_clusters_keep_invariants_under_faults(name: str, backend: str, seeds: Iterable[int], count: int) -> None:
+    compared = 0
     for seed in seeds:
-        history = drawn(FOR_LONG[name], seed, backend, count)
+        history = drawn(SOAK_TREES[name], seed, backend, count)
         assert_or_shrink(history)
-        judged += judged_alike(history)
+        compared += cross_check(history)
 
-    assert judged > 5
+    assert compared > 5
 
 
-def judged_alike(history: History) -> int:
-    """How many histories of single blocks both checkers have judged, and judged alike."""
-    judged = 0
+def cross_check(history: History) -> int:
+    """Assert that both checkers agree on each short per-block history, and return the number compared."""
+    compared = 0
     for _, operations in registers(history):
         if len(operations) <= SEARCH_MAX and sum(operation.maybe for operation in operations) <= 10:
             assert search(operations) == (zones(operations) == "")
-            judged += 1
-    return judged
+            compared += 1
+    return compared
 
 
-def test_every_kind_of_fault_is_drawn(record_property: Callable[[str, object], None]) -> None:
-    """Over 200 seeds, of each tree: how often each, in the plan of a run."""
+def test_random_plans_cover_every_fault_kind(record_property: Callable[[str, object], None]) -> None:
     for name, tree in TREES.items():
         plans = [fault for seed in range(200) for fault in draw_faults(seed, tree)]
         kinds = Counter(fault.what.value for fault in plans)
         crashes = Counter(fault.keep for fault in plans if fault.what is Go.KILL)
         codes = Counter(errno.errorcode.get(fault.code, "short") for fault in plans if fault.what is Go.SICK)
-        told = ", ".join(f"{what} {number}" for counts in (kinds, crashes, codes) for what, number in counts.items())
-        record_property("faults drawn in 200 seeds", f"{name}: {told}")
+        summary = ", ".join(f"{what} {number}" for counts in (kinds, crashes, codes) for what, number in counts.items())
+        record_property("faults drawn in 200 seeds", f"{name}: {summary}")
 
         assert min(kinds[kind.value] for kind in Go if kind not in DELAYS) >= 50
         assert min(codes["EIO"], codes["short"]) >= 20
@@ -125,8 +124,7 @@ def test_every_kind_of_fault_is_drawn(record_property: Callable[[str, object], N
         assert min(crashes.values()) >= 5
 
 
-def test_faults_that_are_drawn_happen(record_property: Callable[[str, object], None]) -> None:
-    """A disk that is full refuses, a sick one fails, a client that is killed leaves something half done."""
+def test_planned_faults_produce_client_visible_errors(record_property: Callable[[str, object], None]) -> None:
     happened: Counter[str] = Counter()
     for seed in (*range(1, 12), 34):
         history = drawn(TREES["mirror of two"], seed, count=10)
@@ -149,7 +147,7 @@ def test_faults_that_are_drawn_happen(record_property: Callable[[str, object], N
         ci=[*product(CRASHES, ["mirror of two"]), ("prefix", "mirror of three"), ("synced", "tree of four")],
     ),
 )
-def test_what_was_fsynced_outlives_a_loss_of_power_everywhere(keep: Keep, name: str) -> None:
+def test_fsynced_data_survives_power_loss_on_all_bricks(keep: Keep, name: str) -> None:
     """A change that was not fsynced may be lost, but then on all bricks."""
     steps = [Step(0.0, Do.CREATE, b"x"), *(Step(0.1, Do.WRITE, b"x", block) for block in (0, 1))]
     steps += [Step(0.1, Do.SYNC, b"x"), Step(0.1, Do.WRITE, b"x", 2), Step(0.1, Do.CREATE, b"y")]
@@ -170,7 +168,7 @@ def test_what_was_fsynced_outlives_a_loss_of_power_everywhere(keep: Keep, name: 
 
 
 @both_backends
-def test_a_client_that_is_killed_leaves_no_lock_and_comes_again(backend: str) -> None:
+def test_killed_client_leaks_no_lock_and_resumes(backend: str) -> None:
     steps = [Step(0.0, Do.CREATE, b"x"), *(Step(0.002, Do.WRITE, b"x", 0) for _ in range(20))]
     for seed in range(2):
         plan = [Fault(round(0.11 + 0.037 * seed, 3), Go.CLIENT_KILL, "a", client=0, seconds=1.0)]
@@ -184,8 +182,8 @@ def test_a_client_that_is_killed_leaves_no_lock_and_comes_again(backend: str) ->
 
 
 @pytest.mark.parametrize("tree", ["mirror of two", "mirror of three"])
-def test_wrong_clocks_make_nothing_look_like_a_change_by_hand(tree: str) -> None:
-    """clock-independent: bricks that are years off, of which one misses something."""
+def test_clock_skew_creates_no_conflict_copy(tree: str) -> None:
+    """clock-independent: the brick clocks are years apart, and one brick misses changes."""
     steps = [Step(0.0, Do.CREATE, name) for name in (b"x", b"y")]
     steps += [Step(1.0, Do.WRITE, name, 0) for name in (b"x", b"y")]
     steps += [Step(20.0, Do.WRITE, b"x", 0), Step(0.0, Do.UNLINK, b"y")]
@@ -199,8 +197,8 @@ def test_wrong_clocks_make_nothing_look_like_a_change_by_hand(tree: str) -> None
 
 
 @pytest.mark.parametrize("what", [Go.PARTITION, Go.BLACK_HOLE, Go.KILL, Go.CUT])
-def test_a_mirror_goes_on_when_one_brick_is_lost(what: Go) -> None:
-    """One operation may have to wait until the silent brick is given up; those that follow do not."""
+def test_mirror_stays_available_when_one_brick_is_lost(what: Go) -> None:
+    """At most one operation may wait for the unresponsive brick to time out."""
     steps = [Step(0.0, Do.CREATE, b"x"), *(Step(1.0, Do.WRITE, b"x", n % 3) for n in range(30))]
     history = simulate(TREES["mirror of three"], [steps], [Fault(5.5, what, "b")], seed=3)
 
@@ -211,8 +209,8 @@ def test_a_mirror_goes_on_when_one_brick_is_lost(what: Go) -> None:
 
 
 @pytest.mark.parametrize("what", [Go.PARTITION, Go.BLACK_HOLE])
-def test_a_silent_brick_delays_one_operation_by_the_laggard_timeout(what: Go) -> None:
-    """And not by the much longer time after which its connection is given up."""
+def test_silent_brick_delays_one_operation_by_straggler_timeout(what: Go) -> None:
+    """The connection's own timeout is much longer."""
     steps = [Step(0.0, Do.CREATE, b"x"), *(Step(1.0, Do.WRITE, b"x", n % 3) for n in range(30))]
     history = simulate(TREES["mirror of three without patience"], [steps], [Fault(5.5, what, "b")], seed=3)
 
@@ -222,15 +220,15 @@ def test_a_silent_brick_delays_one_operation_by_the_laggard_timeout(what: Go) ->
     assert slow.returned - slow.called < 2.5
 
 
-def test_a_brick_that_was_killed_and_comes_back_is_healed() -> None:
+def test_killed_brick_is_healed_after_restart() -> None:
     steps = [Step(0.0, Do.CREATE, b"x"), *(Step(1.0, Do.WRITE, b"x", n % 3) for n in range(9))]
     plan = [Fault(2.5, Go.KILL, "b"), Fault(6.5, Go.RESTART, "b")]
 
     assert_invariants(simulate(TREES["mirror of three"], [steps], plan, seed=5))
 
 
-def test_a_rename_and_a_healer_do_not_wait_for_each_other() -> None:
-    """The rename holds one name and asks for another, while a healer waits for the whole directory."""
+def test_rename_and_healer_do_not_deadlock() -> None:
+    """The rename holds one entry lock and requests another, while a healer waits to lock the whole directory."""
     creates = [Step(0.0, Do.CREATE, b"x")] * 7
     renames = [Step(0.0, Do.RENAME, old, 0, new) for old, new in ((b"x", b"z"), (b"z", b"x")) * 2]
 
@@ -246,7 +244,7 @@ def test_equal_seeds_give_equal_histories(backend: str) -> None:
     assert (first.trace, first.steps) == (second.trace, second.steps)
 
 
-def test_other_seeds_give_other_traces() -> None:
+def test_different_seeds_give_different_traces() -> None:
     workload = draw_workload(1)
 
     assert len({simulate(TREES["mirror of two"], workload, seed=seed).trace for seed in range(5)}) == 5
@@ -268,7 +266,7 @@ print(simulate(tree, draw_workload(2, steps=6, pause=1.0), faults, 2, backend).t
         product(TREES, BACKENDS), ci=[("mirror of three with two copies", "trio"), ("unify over mirrors", "asyncio")]
     ),
 )
-def test_equal_seeds_give_equal_traces_in_processes_with_other_hash_seeds(name: str, backend: str) -> None:
+def test_trace_is_independent_of_python_hash_seed(name: str, backend: str) -> None:
     """One of the processes never collects garbage, so finalizers must not affect the trace either."""
     running = [
         subprocess.Popen(
@@ -286,8 +284,8 @@ def test_equal_seeds_give_equal_traces_in_processes_with_other_hash_seeds(name: 
     assert printed.pop().strip()
 
 
-def test_a_broken_promise_is_reported_with_all_it_takes_to_see_it_again() -> None:
-    """A mirror that takes any one child as enough, written on both sides of a partition: split-brain, reported."""
+def test_violation_report_includes_seed_tree_and_faults() -> None:
+    """A mirror without quorum is written on both sides of a partition, which causes a split-brain."""
     tree = afr("mirror", brick("a"), brick("b"), quorum="none")
     workload = [[Step(0.0, Do.CREATE, b"x"), Step(100.0, Do.WRITE, b"x")], [Step(100.0, Do.WRITE, b"x")]]
     plan = [Fault(5.0, Go.PARTITION, "b", 0), Fault(5.0, Go.PARTITION, "a", 1)]
@@ -300,7 +298,9 @@ def test_a_broken_promise_is_reported_with_all_it_takes_to_see_it_again() -> Non
 
 
 @both_backends
-def test_a_bug_in_a_translator_comes_out_as_it_is_with_the_plan(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_translator_exception_propagates_with_seed_and_tree_notes(
+    backend: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def broken(*_: object) -> None:
         raise ZeroDivisionError("the bug")
 
@@ -325,17 +325,16 @@ def test_a_bug_in_a_translator_comes_out_as_it_is_with_the_plan(backend: str, mo
         ("mirror of three without patience", 1243, 10),
     ],
 )
-def test_plans_that_once_broke_a_promise_break_none(tree: str, seed: int, count: int) -> None:
+def test_regression_seeds_violate_no_invariant(tree: str, seed: int, count: int) -> None:
     assert_invariants(drawn(TREES[tree], seed, count=count))
 
 
-@pytest.mark.usefixtures("no_milestones")
+@pytest.mark.usefixtures("no_generation_updates")
 @pytest.mark.parametrize(("tree", "seed", "count"), [("mirror of two", 88, 8)])
-def test_split_brain_that_a_loss_of_power_led_to_is_told_and_left_alone(
+def test_split_brain_from_power_loss_is_reported_and_tolerated(
     tree: str, seed: int, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No copy is known to be right, so reads are EIO and every copy stays as it is. The power goes before a healer has
-    come."""
+    """Power fails before any heal. No replica is known to be good, so reads give EIO and no copy is changed."""
     monkeypatch.setattr(HealDaemon, "wake_later", lambda self: None)
     history = drawn(TREES[tree], seed, count=count)
 
@@ -348,14 +347,14 @@ def test_split_brain_that_a_loss_of_power_led_to_is_told_and_left_alone(
 
 @settings(max_examples=20)
 @given(st.data(), st.integers(0, 2**32))
-def test_no_cluster_breaks_its_promises(data: st.DataObject, seed: int) -> None:
+def test_generated_clusters_keep_invariants_under_generated_faults(data: st.DataObject, seed: int) -> None:
     tree = data.draw(trees())
 
     assert_invariants(simulate(tree, data.draw(workloads()), data.draw(faults(tree)), seed))
 
 
 @given(trees(depth=3))
-def test_drawn_trees_name_each_brick_once(tree: Tree) -> None:
+def test_generated_trees_have_unique_brick_names(tree: Tree) -> None:
     names = list(tree.bricks())
 
     assert len(names) == len(set(names)) >= 2

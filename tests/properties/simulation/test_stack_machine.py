@@ -46,14 +46,14 @@ def failure(machine, **arguments):
 
 @pytest.mark.parametrize("examples", [3, pytest.param(1000, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("name", CORRECT)
-def test_a_correct_stack_passes(name, examples):
+def test_stack_check_passes_correct_stack(name, examples):
     checked = check_stack(CORRECT[name], examples=examples, seed=len(name))
 
     assert checked.examples > examples
     assert checked.acknowledged > checked.examples
 
 
-def test_an_unsynced_file_may_become_a_conflict():
+def test_stack_check_allows_conflict_on_unsynced_file():
     steps = "write('/y', 1); disconnect('a'); write('/y', 70000); heal(); power_loss(); write('/y', 1)"
 
     assert check_stack(CORRECT["two replicas"], replay=steps).examples == 1
@@ -63,22 +63,22 @@ def test_an_unsynced_file_may_become_a_conflict():
 
 
 @pytest.mark.parametrize("stack", [above(NoSync), on_legs(NoSync, "ab"), on_legs(NoSync, "a"), on_legs(NoSync, "b")])
-def test_a_no_op_fsync_is_found(stack):
+def test_stack_check_detects_no_op_fsync(stack):
     assert failure(machine_of(stack), examples=1).report.startswith("fsync-durable:")
 
 
 @pytest.mark.parametrize("stack", [above(SwallowsErrors), *(on_legs(SwallowsErrors, name) for name in "abc")])
-def test_a_swallowed_write_error_is_found(stack):
+def test_stack_check_detects_swallowed_write_error(stack):
     assert "fail_writes" in failure(machine_of(stack, "abc"), examples=1).replay
 
 
 @pytest.mark.parametrize("name", ["two replicas", "three replicas", "nested"])
-def test_a_heal_from_the_wrong_source_is_found(name):
+def test_stack_check_detects_heal_from_wrong_source(name):
     with heals_from_the_wrong_source():
         assert failure(CORRECT[name], examples=1).replay.endswith("heal()")
 
 
-def test_a_failure_of_the_users_invariant_shrinks():
+def test_failure_of_user_invariant_is_shrunk():
     class NeverTruncated(OneBrick):
         @invariant()
         def not_truncated(self):
@@ -106,7 +106,7 @@ def test_invariants_see_the_model_the_operations_and_the_bricks():
     machine.teardown()
 
 
-def test_a_lost_reply_fails_a_change_that_took_effect():
+def test_lost_reply_fails_change_that_took_effect():
     machine = OneBrick()
     machine.write("/x", 3)
     machine.lose_reply("a")
@@ -116,7 +116,7 @@ def test_a_lost_reply_fails_a_change_that_took_effect():
     machine.teardown()
 
 
-def test_an_error_without_a_fault_must_be_allowed():
+def test_error_without_fault_fails_check_unless_allowed():
     class Full(Translator):
         async def writev(self, *args):
             raise fail(errno.EDQUOT)
@@ -128,7 +128,7 @@ def test_an_error_without_a_fault_must_be_allowed():
     assert check_stack(machine, replay="write('/x', 1)").acknowledged == 0
 
 
-def test_a_hang_is_reported():
+def test_stack_check_reports_hang():
     class Stuck(Translator):
         async def unlink(self, *args):
             await anyio.sleep_forever()
@@ -139,12 +139,12 @@ def test_a_hang_is_reported():
 @pytest.mark.parametrize(
     "text", ["write(", "fly()", "import os", "write(open('/x'))", "write('/x')", "disconnect('q')"]
 )
-def test_a_replay_consists_of_steps(text):
+def test_stack_check_rejects_invalid_replay_text(text):
     with pytest.raises(ValueError, match="replay: "):
         check_stack(OneBrick, replay=text)
 
 
-def test_an_async_invariant_is_refused():
+def test_async_invariant_is_refused():
     class Async(OneBrick):
         @invariant()
         async def never_awaited(self):
@@ -154,7 +154,7 @@ def test_an_async_invariant_is_refused():
         check_stack(Async, replay="read()")
 
 
-def test_only_the_machine_needs_hypothesis():
+def test_kit_imports_without_hypothesis_but_check_stack_needs_it():
     program = (
         "import sys; sys.modules['hypothesis'] = None; from volgraph import testing; testing.run; testing.check_stack"
     )

@@ -59,7 +59,7 @@ def test_assumption_may_exclude_a_fixed_run():
     assert check_stack(AlwaysOnline, examples=1, steps=2).acknowledged
 
 
-def test_replay_repeats_initialize_with_its_arguments_and_its_steps_once():
+def test_replay_runs_initialize_once_with_original_arguments():
     class Prefilled(OneBrick):
         @initialize(size=st.integers(0, 100))
         def prefill(self, size):

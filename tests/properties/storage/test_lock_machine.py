@@ -1,4 +1,4 @@
-"""The lock table against a model that is too simple to be wrong."""
+"""The lock table compared with a naive model."""
 
 import errno
 from collections.abc import Iterable
@@ -26,16 +26,16 @@ names = st.sampled_from([None, b"n", b"m"])
 
 
 @attrs.define(eq=False)
-class Wanted:
+class StackingRequest:
     """A stacking lock in the model: `units` are the bytes or names it covers, one by one."""
 
     owner: tuple[str, bytes]
     place: tuple[str, Gfid, str]
     units: frozenset[Any]
     write: bool
-    answer: ReplyFuture[Any] | None = None
+    reply: ReplyFuture[Any] | None = None
 
-    def excludes(self, other: "Wanted") -> bool:
+    def excludes(self, other: "StackingRequest") -> bool:
         return (
             self.owner != other.owner
             and self.place == other.place
@@ -50,8 +50,8 @@ class Stacking(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.table = LockTable(self.contended)
-        self.held: list[Wanted] = []
-        self.waiting: list[Wanted] = []
+        self.held: list[StackingRequest] = []
+        self.waiting: list[StackingRequest] = []
         self.withdrawing = False
 
     def contended(self, gfid: Gfid, domain: str, name: bytes | None, client: str) -> None:
@@ -60,157 +60,159 @@ class Stacking(RuleBasedStateMachine):
     def call(self, owner: tuple[str, bytes]) -> Call:
         return Call(client=owner[0], lk_owner=owner[1], xdata={WITHDRAW_KEY: 1} if self.withdrawing else None)
 
-    def wind(self, wanted: Wanted, command: str) -> Any:
-        """The fop of the table, or the errno that it raised."""
+    def wind(self, request: StackingRequest, command: str) -> Any:
+        """Call the table, and return its reply or errno."""
         try:
             return (
-                self.entrylk_fop(wanted, command) if wanted.place[0] == "entry" else self.inodelk_fop(wanted, command)
+                self.entrylk_fop(request, command)
+                if request.place[0] == "entry"
+                else self.inodelk_fop(request, command)
             )
         except OSError as error:
             return error.errno
 
-    def inodelk_fop(self, wanted: Wanted, command: str) -> Any:
-        _, gfid, domain = wanted.place
-        type = LockType.UNLOCK if command == "unlock" else LockType.WRITE if wanted.write else LockType.READ
-        flock = Flock(type, min(wanted.units), len(wanted.units))
+    def inodelk_fop(self, request: StackingRequest, command: str) -> Any:
+        _, gfid, domain = request.place
+        type = LockType.UNLOCK if command == "unlock" else LockType.WRITE if request.write else LockType.READ
+        flock = Flock(type, min(request.units), len(request.units))
         blocking = LockCommand.WAIT if command == "wait" else LockCommand.SET
-        return self.table.inodelk(self.call(wanted.owner), domain, gfid, blocking, flock)
+        return self.table.inodelk(self.call(request.owner), domain, gfid, blocking, flock)
 
-    def entrylk_fop(self, wanted: Wanted, command: str) -> Any:
-        _, gfid, domain = wanted.place
-        name = None if len(wanted.units) > 1 else next(iter(wanted.units))
+    def entrylk_fop(self, request: StackingRequest, command: str) -> Any:
+        _, gfid, domain = request.place
+        name = None if len(request.units) > 1 else next(iter(request.units))
         commands = {"try": EntryLockCommand.TRY, "wait": EntryLockCommand.LOCK, "unlock": EntryLockCommand.UNLOCK}
-        type = LockType.WRITE if wanted.write else LockType.READ
-        return self.table.entrylk(self.call(wanted.owner), domain, gfid, name, commands[command], type)
+        type = LockType.WRITE if request.write else LockType.READ
+        return self.table.entrylk(self.call(request.owner), domain, gfid, name, commands[command], type)
 
-    def blocked(self, wanted: Wanted, ahead: list[Wanted]) -> bool:
-        if any(other.excludes(wanted) for other in self.held):
+    def blocked(self, request: StackingRequest, ahead: list[StackingRequest]) -> bool:
+        if any(other.excludes(request) for other in self.held):
             return True
-        if any(other.owner == wanted.owner and other.place == wanted.place for other in self.held):
+        if any(other.owner == request.owner and other.place == request.place for other in self.held):
             return False
-        return any(other.excludes(wanted) for other in ahead)
+        return any(other.excludes(request) for other in ahead)
 
     def grant(self) -> None:
         changed = True
         while changed:
-            ahead: list[Wanted] = []
-            for wanted in self.waiting:
-                if self.blocked(wanted, ahead):
-                    ahead.append(wanted)
+            ahead: list[StackingRequest] = []
+            for request in self.waiting:
+                if self.blocked(request, ahead):
+                    ahead.append(request)
                 else:
-                    self.held.append(wanted)
+                    self.held.append(request)
             changed = len(ahead) < len(self.waiting)
             self.waiting = ahead
 
-    def lock(self, wanted: Wanted, wait: bool) -> None:
-        answer = self.wind(wanted, "wait" if wait else "try")
-        if not self.blocked(wanted, self.waiting):
-            assert not isinstance(answer, int | ReplyFuture)
-            self.held.append(wanted)
+    def lock(self, request: StackingRequest, wait: bool) -> None:
+        reply = self.wind(request, "wait" if wait else "try")
+        if not self.blocked(request, self.waiting):
+            assert not isinstance(reply, int | ReplyFuture)
+            self.held.append(request)
             self.grant()
         elif wait:
-            assert isinstance(answer, ReplyFuture)
-            wanted.answer = answer
-            self.waiting.append(wanted)
+            assert isinstance(reply, ReplyFuture)
+            request.reply = reply
+            self.waiting.append(request)
         else:
-            assert answer == errno.EAGAIN
+            assert reply == errno.EAGAIN
 
-    def unlock(self, wanted: Wanted) -> None:
-        answer = self.wind(wanted, "unlock")
+    def unlock(self, request: StackingRequest) -> None:
+        reply = self.wind(request, "unlock")
 
-        def same(other: Wanted) -> bool:
-            return (other.owner, other.place, other.units) == (wanted.owner, wanted.place, wanted.units)
+        def same(other: StackingRequest) -> bool:
+            return (other.owner, other.place, other.units) == (request.owner, request.place, request.units)
 
         for owned in (self.held, self.waiting):
             found = next((each for each in reversed(owned) if same(each)), None)
             if found is not None:
-                assert not isinstance(answer, int)
+                assert not isinstance(reply, int)
                 owned.remove(found)
                 if owned is self.waiting:
-                    assert found.answer is not None
-                    assert found.answer.settled
+                    assert found.reply is not None
+                    assert found.reply.settled
                 self.grant()
                 return
-        assert answer == errno.EINVAL
+        assert reply == errno.EINVAL
 
     @rule(owner=owners, gfid=places, domain=domains, units=ranges, write=st.booleans(), wait=st.booleans())
     def inodelk(self, owner: Any, gfid: Gfid, domain: str, units: Any, write: bool, wait: bool) -> None:
-        self.lock(Wanted(owner, ("inode", gfid, domain), units, write), wait)
+        self.lock(StackingRequest(owner, ("inode", gfid, domain), units, write), wait)
 
     @rule(owner=owners, gfid=places, name=names, write=st.booleans(), wait=st.booleans())
     def entrylk(self, owner: Any, gfid: Gfid, name: bytes | None, write: bool, wait: bool) -> None:
         units = frozenset([b"n", b"m"]) if name is None else frozenset([name])
-        self.lock(Wanted(owner, ("entry", gfid, "d"), units, write), wait)
+        self.lock(StackingRequest(owner, ("entry", gfid, "d"), units, write), wait)
 
     @precondition(lambda self: self.held or self.waiting)
     @rule(data=st.data())
-    def unlock_something(self, data: st.DataObject) -> None:
+    def unlock_existing(self, data: st.DataObject) -> None:
         chosen = data.draw(st.integers(0, len(self.held) + len(self.waiting) - 1))
         self.unlock((self.held + self.waiting)[chosen])
 
     @rule(owner=owners, gfid=places, domain=domains, units=ranges)
-    def unlock_anything(self, owner: Any, gfid: Gfid, domain: str, units: Any) -> None:
-        self.unlock(Wanted(owner, ("inode", gfid, domain), units, False))
+    def unlock_arbitrary(self, owner: Any, gfid: Gfid, domain: str, units: Any) -> None:
+        self.unlock(StackingRequest(owner, ("inode", gfid, domain), units, False))
 
     @precondition(lambda self: self.waiting)
     @rule(data=st.data())
     def cancel(self, data: st.DataObject) -> None:
-        """A caller gives up waiting. Its request goes, but the locks that its owner holds there stay."""
-        wanted = self.waiting[data.draw(st.integers(0, len(self.waiting) - 1))]
-        same = [each for each in self.waiting if (each.owner, each.place, each.units) == _key(wanted)]
+        """Withdraw a waiting request. The locks that its owner already holds must stay."""
+        request = self.waiting[data.draw(st.integers(0, len(self.waiting) - 1))]
+        same = [each for each in self.waiting if (each.owner, each.place, each.units) == _key(request)]
         self.withdrawing = True
-        answer = self.wind(wanted, "unlock")
+        reply = self.wind(request, "unlock")
         self.withdrawing = False
-        assert not isinstance(answer, int)
-        assert same[-1].answer is not None
-        assert same[-1].answer.settled
+        assert not isinstance(reply, int)
+        assert same[-1].reply is not None
+        assert same[-1].reply.settled
         self.waiting.remove(same[-1])
         self.grant()
 
     @rule(client=st.sampled_from(["one", "two"]))
     def disconnect(self, client: str) -> None:
-        gone = [wanted for wanted in self.waiting if wanted.owner[0] == client]
+        gone = [request for request in self.waiting if request.owner[0] == client]
         self.table.disconnect(client)
-        self.held = [wanted for wanted in self.held if wanted.owner[0] != client]
-        self.waiting = [wanted for wanted in self.waiting if wanted.owner[0] != client]
+        self.held = [request for request in self.held if request.owner[0] != client]
+        self.waiting = [request for request in self.waiting if request.owner[0] != client]
         self.grant()
-        assert all(wanted.answer is not None and wanted.answer.settled for wanted in gone)
+        assert all(request.reply is not None and request.reply.settled for request in gone)
 
     @invariant()
-    def holders_that_others_wait_for_have_been_told(self) -> None:
+    def contended_holders_were_notified(self) -> None:
         for lock, queue in self.table._waiting.items():
             assert not [holder for holder in queue.held if holder.excludes(lock) and holder.notified_at < 0]
 
     @invariant()
-    def the_tally_of_each_client_is_right(self) -> None:
-        clients = [wanted.owner[0] for wanted in self.held + self.waiting]
+    def client_counts_match(self) -> None:
+        clients = [request.owner[0] for request in self.held + self.waiting]
         assert self.table.of_clients() == {client: clients.count(client) for client in clients}
 
     @invariant()
-    def both_hold_and_await_the_same(self) -> None:
+    def held_and_waiting_locks_match(self) -> None:
         assert self.table.conflicting() == []
         assert self.table.held == len(self.held)
         assert self.table.waiting == len(self.waiting)
-        assert all(wanted.answer is None or wanted.answer.settled for wanted in self.held)
-        assert not any(wanted.answer is None or wanted.answer.settled for wanted in self.waiting)
+        assert all(request.reply is None or request.reply.settled for request in self.held)
+        assert not any(request.reply is None or request.reply.settled for request in self.waiting)
         for gfid in GFIDS:
             locks = self.table.holders(gfid)
-            mine = [wanted for wanted in self.held if wanted.place[1] == gfid]
-            assert sorted((lock.client, lock.owner) for lock in locks) == sorted(wanted.owner for wanted in mine)
+            mine = [request for request in self.held if request.place[1] == gfid]
+            assert sorted((lock.client, lock.owner) for lock in locks) == sorted(request.owner for request in mine)
 
 
-def _key(wanted: Wanted) -> tuple[Any, Any, Any]:
-    return wanted.owner, wanted.place, wanted.units
+def _key(request: StackingRequest) -> tuple[Any, Any, Any]:
+    return request.owner, request.place, request.units
 
 
 @attrs.define(eq=False)
-class Asked:
+class FcntlRequest:
     """An fcntl request that waits in the model."""
 
     owner: tuple[str, bytes]
     units: frozenset[int]
     write: bool
-    answer: ReplyFuture[Any]
+    reply: ReplyFuture[Any]
 
 
 class Fcntl(RuleBasedStateMachine):
@@ -220,10 +222,10 @@ class Fcntl(RuleBasedStateMachine):
         super().__init__()
         self.table = LockTable()
         self.bytes: list[dict[tuple[str, bytes], bool]] = [{} for _ in range(BYTES)]
-        self.waiting: list[Asked] = []
+        self.waiting: list[FcntlRequest] = []
 
     def wind(self, owner: tuple[str, bytes], command: LockCommand, flock: Flock, withdraw: bool = False) -> Any:
-        """The answer of the table, or the errno that it raised."""
+        """Call the table, and return its reply or errno."""
         call = Call(client=owner[0], lk_owner=owner[1], xdata={WITHDRAW_KEY: 1} if withdraw else None)
         try:
             return self.table.lk(call, GFIDS[0], command, flock)
@@ -233,13 +235,14 @@ class Fcntl(RuleBasedStateMachine):
     def blocked(self, owner: tuple[str, bytes], units: frozenset[int], write: bool) -> bool:
         return any(other != owner and (write or theirs) for at in units for other, theirs in self.bytes[at].items())
 
-    def must_queue(self, asked: Asked, ahead: list[Asked]) -> bool:
-        if self.blocked(asked.owner, asked.units, asked.write):
+    def must_queue(self, request: FcntlRequest, ahead: list[FcntlRequest]) -> bool:
+        if self.blocked(request.owner, request.units, request.write):
             return True
-        if any(asked.owner in each for each in self.bytes):
+        if any(request.owner in each for each in self.bytes):
             return False
         return any(
-            other.owner != asked.owner and (asked.write or other.write) and asked.units & other.units for other in ahead
+            other.owner != request.owner and (request.write or other.write) and request.units & other.units
+            for other in ahead
         )
 
     def hold(self, owner: tuple[str, bytes], units: frozenset[int], write: bool) -> None:
@@ -253,39 +256,39 @@ class Fcntl(RuleBasedStateMachine):
     def grant(self) -> None:
         changed = True
         while changed:
-            ahead: list[Asked] = []
-            for asked in self.waiting:
-                if self.must_queue(asked, ahead):
-                    ahead.append(asked)
+            ahead: list[FcntlRequest] = []
+            for request in self.waiting:
+                if self.must_queue(request, ahead):
+                    ahead.append(request)
                 else:
-                    self.hold(asked.owner, asked.units, asked.write)
+                    self.hold(request.owner, request.units, request.write)
             changed = len(ahead) < len(self.waiting)
             self.waiting = ahead
 
     @rule(owner=owners, units=ranges, write=st.booleans())
     def set(self, owner: Any, units: Any, write: bool) -> None:
         flock = Flock(LockType.WRITE if write else LockType.READ, min(units), len(units))
-        answer = self.wind(owner, LockCommand.SET, flock)
+        reply = self.wind(owner, LockCommand.SET, flock)
         if self.blocked(owner, units, write):
-            assert answer == errno.EAGAIN
+            assert reply == errno.EAGAIN
             return
-        assert isinstance(answer, ReadyReply)
+        assert isinstance(reply, ReadyReply)
         self.hold(owner, units, write)
         self.grant()
 
     @rule(owner=owners, units=ranges, write=st.booleans())
     def wait(self, owner: Any, units: Any, write: bool) -> None:
         flock = Flock(LockType.WRITE if write else LockType.READ, min(units), len(units))
-        answer = self.wind(owner, LockCommand.WAIT, flock)
-        asked = Asked(owner, units, write, answer)
-        if not self.must_queue(asked, self.waiting):
-            assert isinstance(answer, ReadyReply)
+        reply = self.wind(owner, LockCommand.WAIT, flock)
+        request = FcntlRequest(owner, units, write, reply)
+        if not self.must_queue(request, self.waiting):
+            assert isinstance(reply, ReadyReply)
             self.hold(owner, units, write)
             self.grant()
-        elif answer != errno.EDEADLK:  # for EDEADLK the model has no rule: examples test it
-            assert isinstance(answer, ReplyFuture)
-            assert not answer.settled
-            self.waiting.append(asked)
+        elif reply != errno.EDEADLK:  # for EDEADLK the model has no rule: examples test it
+            assert isinstance(reply, ReplyFuture)
+            assert not reply.settled
+            self.waiting.append(request)
 
     @rule(owner=owners, units=ranges)
     def unlock(self, owner: Any, units: Any) -> None:
@@ -300,18 +303,18 @@ class Fcntl(RuleBasedStateMachine):
     @precondition(lambda self: self.waiting)
     @rule(data=st.data())
     def cancel(self, data: st.DataObject) -> None:
-        """A caller gives up waiting. Its request goes, but the locks that its owner holds there stay."""
-        asked = self.waiting[data.draw(st.integers(0, len(self.waiting) - 1))]
-        flock = Flock(LockType.UNLOCK, min(asked.units), len(asked.units))
-        assert isinstance(self.wind(asked.owner, LockCommand.SET, flock, withdraw=True), ReadyReply)
-        assert self.withdraw(asked.owner, asked.units)
+        """Withdraw a waiting request. The locks that its owner already holds must stay."""
+        request = self.waiting[data.draw(st.integers(0, len(self.waiting) - 1))]
+        flock = Flock(LockType.UNLOCK, min(request.units), len(request.units))
+        assert isinstance(self.wind(request.owner, LockCommand.SET, flock, withdraw=True), ReadyReply)
+        assert self.withdraw(request.owner, request.units)
         self.grant()
 
     def withdraw(self, owner: tuple[str, bytes], units: frozenset[int]) -> bool:
-        found = [asked for asked in self.waiting if (asked.owner, asked.units) == (owner, units)]
+        found = [request for request in self.waiting if (request.owner, request.units) == (owner, units)]
         if found:
             self.waiting.remove(found[-1])
-            assert found[-1].answer.settled
+            assert found[-1].reply.settled
         return bool(found)
 
     @rule(owner=owners, units=ranges, write=st.booleans())
@@ -330,19 +333,19 @@ class Fcntl(RuleBasedStateMachine):
     def release_the_fd(self, owner: Any) -> None:
         self.table.abandon(owner[0], owner[1], GFIDS[0])
         self.drop(owner)
-        gone = [asked for asked in self.waiting if asked.owner == owner]
-        self.waiting = [asked for asked in self.waiting if asked.owner != owner]
+        gone = [request for request in self.waiting if request.owner == owner]
+        self.waiting = [request for request in self.waiting if request.owner != owner]
         self.grant()
-        assert all(asked.answer.settled for asked in gone)
+        assert all(request.reply.settled for request in gone)
 
     @rule(client=st.sampled_from(["one", "two"]))
     def disconnect(self, client: str) -> None:
         self.table.disconnect(client)
         self.bytes = [{owner: write for owner, write in each.items() if owner[0] != client} for each in self.bytes]
-        gone = [asked for asked in self.waiting if asked.owner[0] == client]
-        self.waiting = [asked for asked in self.waiting if asked.owner[0] != client]
+        gone = [request for request in self.waiting if request.owner[0] == client]
+        self.waiting = [request for request in self.waiting if request.owner[0] != client]
         self.grant()
-        assert all(asked.answer.settled for asked in gone)
+        assert all(request.reply.settled for request in gone)
 
     @invariant()
     def every_byte_has_the_same_locks(self) -> None:
@@ -358,9 +361,9 @@ class Fcntl(RuleBasedStateMachine):
         assert sum(self.table.of_clients().values()) == len(locks) + len(self.waiting)
 
     @invariant()
-    def the_same_requests_wait(self) -> None:
+    def waiting_requests_match(self) -> None:
         assert self.table.waiting == len(self.waiting)
-        assert not any(asked.answer.settled for asked in self.waiting)
+        assert not any(request.reply.settled for request in self.waiting)
 
 
 TestStackingLocks = Stacking.TestCase

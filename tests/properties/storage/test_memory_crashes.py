@@ -1,4 +1,4 @@
-"""storage/memory after a loss of power: it has a state that a disk could have, and everything that was synced."""
+"""After a power loss, storage/memory is in a state that a real disk could be in, and has all synced data."""
 
 import random
 from collections.abc import Callable
@@ -20,17 +20,17 @@ pytestmark = pytest.mark.anyio
 
 
 MODES: tuple[Keep, ...] = get_args(Keep)
-MARK = "trusted.afr.other"
+PENDING_KEY = "trusted.afr.other"
 ONE = b"\0\0\0\1" + bytes(8)
 PLACES = 3
 STEPS = 40
 SEEDS = 60
-SEEDS_OF_A_SOAK = 3000
+SOAK_SEEDS = 3000
 
 
 @pytest.fixture(scope="module")
 def anyio_backend() -> str:
-    """One event loop is enough, as every reply is ready at once."""
+    """One event loop is enough, because every reply is synchronous."""
     return "asyncio"
 
 
@@ -45,9 +45,11 @@ class Written:
 
     def may_be(self, found: bytes) -> bool:
         end = max([len(self.synced), *(offset + len(data) for offset, data in self.since)])
-        return len(self.synced) <= len(found) <= end and all(self._may_stand(at, found[at]) for at in range(len(found)))
+        return len(self.synced) <= len(found) <= end and all(
+            self._allows_byte(at, found[at]) for at in range(len(found))
+        )
 
-    def _may_stand(self, at: int, byte: int) -> bool:
+    def _allows_byte(self, at: int, byte: int) -> bool:
         old = self.synced[at] if at < len(self.synced) else 0
         return byte == old or any(
             offset <= at < offset + len(data) and data[at - offset] == byte for offset, data in self.since
@@ -75,7 +77,7 @@ class Workload:
             if self.rng.random() < 0.05:
                 self.sync_all()
 
-    # --- what there is -----------------------------------------------------------------------------------------------
+    # --- current state ------------------------------------------------------------------------------------------------
 
     def tree(self) -> list[tuple[Inode, bytes, Inode]]:
         """(directory, name, object) of every name."""
@@ -85,32 +87,32 @@ class Workload:
     def directory(self) -> Gfid:
         return self.rng.choice([ROOT_GFID, *(each.gfid for _, _, each in self.tree() if each.is_dir)])
 
-    def spot(self) -> Loc:
+    def random_loc(self) -> Loc:
         return at(self.directory(), b"%d" % self.rng.randrange(PLACES))
 
-    def some(self, kind: str) -> tuple[Loc, Inode] | None:
+    def random_entry(self, kind: str) -> tuple[Loc, Inode] | None:
         found = [(at(directory.gfid, name), each) for directory, name, each in self.tree() if getattr(each, kind)]
         return self.rng.choice(found) if found else None
 
-    def at_place(self, loc: Loc) -> Inode | None:
+    def inode_at(self, loc: Loc) -> Inode | None:
         return self.memory.store.inodes[loc.parent].names.get(loc.name)
 
     # --- changes -----------------------------------------------------------------------------------------------------
 
-    def fresh(self) -> Call:
+    def create_call(self) -> Call:
         gfid = self.bench.new_gfid()
         return Call(xdata={"gfid-req": gfid, "user.made": gfid})
 
     def make(self) -> None:
-        call = self.fresh()
-        made = self.memory.mknod(call, self.spot(), 0o644, 0, 0)
+        call = self.create_call()
+        made = self.memory.mknod(call, self.random_loc(), 0o644, 0, 0)
         self.files[made.value.iatt.gfid] = Written()
 
     def make_directory(self) -> None:
-        self.memory.mkdir(self.fresh(), self.spot(), 0o755, 0)
+        self.memory.mkdir(self.create_call(), self.random_loc(), 0o755, 0)
 
     def write(self) -> None:
-        found = self.some("is_file")
+        found = self.random_entry("is_file")
         if found is not None:
             self.number += 1
             offset, data = self.rng.randrange(3) * 4, b"%c" % (self.number % 255 + 1) * self.rng.randint(1, 8)
@@ -118,43 +120,43 @@ class Workload:
             self.files[found[1].gfid].since.append((offset, data))
 
     def mark(self) -> None:
-        found = self.some("is_file")
+        found = self.random_entry("is_file")
         if found is not None:
-            reply = self.memory.xattrop(Call(), Loc(found[1].gfid), XattropKind.ADD_ARRAY, {MARK: ONE})
-            self.files[found[1].gfid].marks.append(reply.value.values[MARK])
+            reply = self.memory.xattrop(Call(), Loc(found[1].gfid), XattropKind.ADD_ARRAY, {PENDING_KEY: ONE})
+            self.files[found[1].gfid].marks.append(reply.value.values[PENDING_KEY])
 
     def link(self) -> None:
-        found = self.some("is_file")
+        found = self.random_entry("is_file")
         if found is not None:
-            self.memory.link(Call(), Loc(found[1].gfid), self.spot())
+            self.memory.link(Call(), Loc(found[1].gfid), self.random_loc())
 
     def rename(self) -> None:
-        found = self.some(self.rng.choice(["is_file", "is_dir"]))
+        found = self.random_entry(self.rng.choice(["is_file", "is_dir"]))
         if found is None:
             return
-        new = self.spot()
-        replaced = self.at_place(new)
+        new = self.random_loc()
+        replaced = self.inode_at(new)
         self.memory.rename(Call(), found[0], new)
         if replaced is not None and replaced is not found[1]:
             self.safe.discard(replaced.gfid)
 
     def remove(self) -> None:
-        found = self.some(self.rng.choice(["is_file", "is_dir"]))
+        found = self.random_entry(self.rng.choice(["is_file", "is_dir"]))
         if found is None:
             return
         (self.memory.rmdir if found[1].is_dir else self.memory.unlink)(Call(), found[0])
         self.safe.discard(found[1].gfid)
 
-    # --- to the disk -------------------------------------------------------------------------------------------------
+    # --- syncs --------------------------------------------------------------------------------------------------------
 
     def sync_one(self) -> None:
-        found = self.some("is_file")
+        found = self.random_entry("is_file")
         if found is not None:
             self.sync(found[1])
 
     def sync(self, inode: Inode) -> None:
         self.memory.fsync(Call(), Fd(inode.gfid))
-        self.files[inode.gfid] = Written(inode.contents.read(0, 1 << 20), marks=[inode.xattrs.get(MARK, b"")])
+        self.files[inode.gfid] = Written(inode.contents.read(0, 1 << 20), marks=[inode.xattrs.get(PENDING_KEY, b"")])
 
     def sync_one_directory(self) -> None:
         self.memory.fsyncdir(Call(), Fd(self.directory()))
@@ -167,10 +169,10 @@ class Workload:
                 self.sync(inode)
         self.safe = set(self.memory.store.inodes)
 
-    # --- afterwards --------------------------------------------------------------------------------------------------
+    # --- checks -------------------------------------------------------------------------------------------------------
 
-    def broken(self) -> list[str]:
-        """Faults in the state after the crash: a disk could not have it, or synced data are missing."""
+    def violations(self) -> list[str]:
+        """Return the violations after a crash: states that no disk could have, and missing synced data."""
         store = self.memory.store
         names = self.tree()
         found = [f"{gfid} is lost" for gfid in self.safe if gfid not in store.inodes]
@@ -182,18 +184,18 @@ class Workload:
             if inode.st.st_nlink != links:
                 found.append(f"{gfid}: {inode.st.st_nlink} links, {links} names")
             if gfid != ROOT_GFID and inode.xattrs.get("user.made") != gfid:
-                found.append(f"{gfid} is half made")
+                found.append(f"{gfid} is partly created")
             if inode.is_file:
-                found += self.broken_file(gfid, inode)
+                found += self.file_violations(gfid, inode)
         return found
 
-    def broken_file(self, gfid: Gfid, inode: Inode) -> list[str]:
+    def file_violations(self, gfid: Gfid, inode: Inode) -> list[str]:
         written, contents = self.files[gfid], inode.contents.read(0, 1 << 20)
         found: list[str] = []
         if not written.may_be(contents):
-            found.append(f"{gfid} holds {contents!r}, and may {written}")
-        if inode.xattrs.get(MARK, b"") not in written.marks:
-            found.append(f"{gfid} bears {inode.xattrs.get(MARK)!r}, and may {written.marks}")
+            found.append(f"{gfid} holds {contents!r}; allowed: {written}")
+        if inode.xattrs.get(PENDING_KEY, b"") not in written.marks:
+            found.append(f"{gfid} has counters {inode.xattrs.get(PENDING_KEY)!r}; allowed: {written.marks}")
         if inode.st.st_size != len(contents):
             found.append(f"{gfid}: size {inode.st.st_size} of {len(contents)} bytes")
         return found
@@ -204,7 +206,7 @@ def count(names: list[tuple[Inode, bytes, Inode]], inode: Inode) -> int:
 
 
 async def crashed(seed: int, keep: Keep, lying: bool = False) -> tuple[list[str], dict[str, Item]]:
-    """The faults and the image after random changes and a crash."""
+    """Return the violations and the image after random changes and a crash."""
     async with opened(MemoryStore(journal=True)) as (memory, _):
         memory.store.lying = lying
         workload = Workload(memory, seed)
@@ -212,42 +214,41 @@ async def crashed(seed: int, keep: Keep, lying: bool = False) -> tuple[list[str]
         before = memory.image()
         memory.crash(keep, random.Random(seed))
         memory.restart()
-        broken = workload.broken()
+        violations = workload.violations()
         if keep == "all" and memory.image() != before:
-            broken.append("a killed process lost something")
-        return broken, memory.image()
+            violations.append("a killed process lost something")
+        return violations, memory.image()
 
 
-async def a_crash_breaks_something(seeds: int, keep: Keep, lying: bool = False) -> bool:
-    """With the first seed that shows it, the others need not be tried."""
+async def finds_violation(seeds: int, keep: Keep, lying: bool = False) -> bool:
     for seed in range(seeds):
         if (await crashed(seed, keep, lying=lying))[0]:
             return True
     return False
 
 
-# --- the invariant, and what it kills --------------------------------------------------------------------------------
+# --- the invariant, and planted bugs ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("keep", MODES)
-async def test_after_any_crash_the_store_is_whole_and_what_was_synced_is_there(keep: Keep) -> None:
+async def test_crash_leaves_store_consistent_and_keeps_synced_data(keep: Keep) -> None:
     for seed in range(SEEDS):
-        broken, _ = await crashed(seed, keep)
-        assert not broken, (seed, broken)
+        violations, _ = await crashed(seed, keep)
+        assert not violations, (seed, violations)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("keep", MODES)
-async def test_after_very_many_crashes_the_store_is_whole(
+async def test_store_stays_consistent_across_many_crash_seeds(
     keep: Keep, record_property: Callable[[str, object], None]
 ) -> None:
-    for seed in range(1000, 1000 + SEEDS_OF_A_SOAK):
-        broken, _ = await crashed(seed, keep)
-        assert not broken, (seed, broken)
-    record_property("crashes in memory", f"kept: {keep}: {SEEDS_OF_A_SOAK} crashes, each store whole")
+    for seed in range(1000, 1000 + SOAK_SEEDS):
+        violations, _ = await crashed(seed, keep)
+        assert not violations, (seed, violations)
+    record_property("crashes in memory", f"kept: {keep}: {SOAK_SEEDS} crashes, each store consistent")
 
 
-def renames_in_two(self: MemoryStore, gone: Any, come: Any) -> None:
+def non_atomic_rename(self: MemoryStore, gone: Any, come: Any) -> None:
     assert self.journal is not None
     if gone:
         self.journal.add(journal_module.Names(gone, ()))
@@ -258,7 +259,7 @@ def renames_in_two(self: MemoryStore, gone: Any, come: Any) -> None:
 def pin_without_xattrs(self: Inode) -> None:
     xattrs = {} if self.durable is None else self.durable.xattrs
     REAL_PIN(self)
-    if self.durable is not None and MARK in self.xattrs:
+    if self.durable is not None and PENDING_KEY in self.xattrs:
         self.durable.xattrs = xattrs
 
 
@@ -272,23 +273,23 @@ def pin_without_size(self: Inode) -> None:
 REAL_PIN = Inode.pin
 
 DEFECTS: dict[str, tuple[object, str, Any, Keep]] = {
-    "a rename is two changes": (MemoryStore, "renamed", renames_in_two, "prefix"),
+    "a rename is two changes": (MemoryStore, "renamed", non_atomic_rename, "prefix"),
     "fsync forgets xattrs": (Inode, "pin", pin_without_xattrs, "synced"),
     "fsync forgets the size": (Inode, "pin", pin_without_size, "synced"),
-    "fsync leaves older changes to come": (Journal, "synced", lambda self, inodes: None, "subset"),
-    "names depend on nothing": (journal_module, "_needs", lambda change: set(), "subset"),
+    "fsync leaves older changes in the journal": (Journal, "synced", lambda self, inodes: None, "subset"),
+    "entry changes have no dependencies": (journal_module, "_needs", lambda change: set(), "subset"),
     "a moved name is pinned on one side": (MemoryStore, "sync_names", lambda self, each: each.pin(), "synced"),
 }
 
 
 @pytest.mark.parametrize("defect", DEFECTS)
-async def test_a_planted_defect_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    place, name, instead, keep = DEFECTS[defect]
-    monkeypatch.setattr(place, name, instead)
-    assert await a_crash_breaks_something(300, keep)
+async def test_planted_durability_bug_is_detected(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    place, name, replacement, keep = DEFECTS[defect]
+    monkeypatch.setattr(place, name, replacement)
+    assert await finds_violation(300, keep)
 
 
-async def test_what_was_moved_into_new_directories_is_found_after_the_last_of_them_was_synced() -> None:
+async def test_file_moved_into_new_directories_survives_after_innermost_fsyncdir() -> None:
     async with opened(MemoryStore()) as (memory, bench):
         gfid = await bench.file(b"f", b"DATA")
         memory.fsync(Call(), Fd(gfid))
@@ -303,13 +304,13 @@ async def test_what_was_moved_into_new_directories_is_found_after_the_last_of_th
         assert memory.image()["/outer/inner/f"].content == b"DATA"
 
 
-async def test_an_fsync_that_lies_is_found_out_by_a_power_loss() -> None:
-    assert await a_crash_breaks_something(20, "synced", lying=True)
-    assert not await a_crash_breaks_something(20, "all", lying=True)
+async def test_ignored_fsync_loses_data_only_on_power_loss() -> None:
+    assert await finds_violation(20, "synced", lying=True)
+    assert not await finds_violation(20, "all", lying=True)
 
 
 @pytest.mark.parametrize("keep", MODES)
-async def test_the_same_seed_leaves_the_same(keep: Keep) -> None:
+async def test_crash_outcome_is_determined_by_seed(keep: Keep) -> None:
     for seed in range(5):
         assert await crashed(seed, keep) == await crashed(seed, keep)
     if keep not in ("all", "synced"):
@@ -333,34 +334,34 @@ async def unsynced(seed: int, keep: Keep) -> dict[str, Item]:
 # --- what each mode leaves -------------------------------------------------------------------------------------------
 
 
-async def test_some_crash_keeps_a_write_that_came_after_one_it_loses() -> None:
+async def test_subset_crash_can_reorder_writes() -> None:
     left = [(await unsynced(seed, "subset"))["/f"].content for seed in range(40)]
 
     assert any(b"0" not in content and b"3" in content for content in left)
     assert any(b"3" not in content and b"0" in content for content in left)
 
 
-async def test_a_torn_write_leaves_its_beginning() -> None:
+async def test_torn_crash_keeps_prefix_of_write() -> None:
     left = {(await unsynced(seed, "torn"))["/f"].content for seed in range(40)}
 
     assert left <= {(b"0000111122223333"[:at]).ljust(8, b"\0") for at in range(16)}
     assert any(len(set(content[-2:])) == 1 and len(content) % 4 for content in left if len(content) > 8)
 
 
-async def test_a_file_may_have_grown_before_its_data_came() -> None:
+async def test_sizes_crash_can_extend_file_without_its_data() -> None:
     left = [(await unsynced(seed, "sizes"))["/f"].content for seed in range(40)]
 
     assert all(len(content) == 16 for content in left)
     assert any(content.endswith(bytes(4)) for content in left)
 
 
-async def test_without_a_journal_a_crash_keeps_all_or_what_was_synced() -> None:
+async def test_subset_crash_requires_journal() -> None:
     async with opened(MemoryStore()) as (memory, _):
         with pytest.raises(ValueError, match="journal"):
             memory.crash("subset", random.Random(1))
 
 
-async def test_the_journal_is_bounded_and_what_leaves_it_is_on_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bounded_journal_makes_evicted_changes_durable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_module, "JOURNAL_MAX", 10)
     async with opened(MemoryStore(journal=True)) as (memory, bench):
         gfid = await bench.file(b"f")

@@ -1,5 +1,4 @@
-"""A brick that runs as root gives an ordinary caller the rights that the kernel would give, compared with the
-kernel."""
+"""A brick that runs as root grants an unprivileged caller the same access as the kernel does."""
 
 import errno
 import os
@@ -44,19 +43,19 @@ CASES_IN_SOAK = 5000
 
 BRICKS: dict[str, Callable[[Path], Translator]] = {
     "memory": lambda _: Memory("brick"),
-    "posix-xattr": lambda folder: Posix("brick", directory=str(folder), metadata="xattr"),
-    "posix-sidecar": lambda folder: Posix("brick", directory=str(folder), metadata="sidecar"),
+    "posix-xattr": lambda directory: Posix("brick", directory=str(directory), metadata="xattr"),
+    "posix-sidecar": lambda directory: Posix("brick", directory=str(directory), metadata="sidecar"),
 }
 
 
 class Bench(FopBench):
-    """Its gfids begin alike, so that the handles of a brick are in few directories."""
+    """Its gfids share a prefix, so that the handles need few directories."""
 
     def new_gfid(self) -> Gfid:
         return Gfid(b"\xab\xcd" + super().new_gfid()[2:])
 
 
-class Scene:
+class Scenario:
     """One case on a brick: built by root, tried by the caller."""
 
     def __init__(self, bench: FopBench) -> None:
@@ -74,11 +73,11 @@ class Scene:
             self.gfids[path] = await self.bench.directory(path[2:].encode(), self.gfids[path[0]])
         for path in ("d/f", "e/g"):
             self.gfids[path] = await self.bench.file(path[2:].encode(), b"0123456789", self.gfids[path[0]])
-        dressed = {"d/f": case.f, "d/s": case.s, "e/g": PLAIN, "e/t": PLAIN, "e": OPEN, "d": case.d}
-        for path, thing in dressed.items():
-            await self.dress(Loc(self.gfids[path]), thing)
+        settings = {"d/f": case.f, "d/s": case.s, "e/g": PLAIN, "e/t": PLAIN, "e": OPEN, "d": case.d}
+        for path, thing in settings.items():
+            await self.set_permissions(Loc(self.gfids[path]), thing)
 
-    async def dress(self, loc: Loc, thing: Thing) -> None:
+    async def set_permissions(self, loc: Loc, thing: Thing) -> None:
         root = Call()
         await self.top.setxattr(root, loc, {USER: b"1", TRUSTED: b"1"})
         await self.top.setattr(root, loc, NewAttributes(uid=thing.owner, gid=thing.group))
@@ -164,7 +163,7 @@ class Scene:
         f, s, n = at(d, b"f"), at(d, b"s"), at(d, b"n")
         exclusive = os.O_CREAT | os.O_EXCL | os.O_WRONLY
         fd = self.bench.new_fd()
-        tries: dict[str, Callable[[], Awaitable[Any]]] = {
+        operations: dict[str, Callable[[], Awaitable[Any]]] = {
             "look up": lambda: top.lookup(call, f),
             "look up nothing": lambda: top.lookup(call, n),
             "list": lambda: top.opendir(call, Loc(d), fd),
@@ -194,7 +193,7 @@ class Scene:
             "link in": lambda: self.link("e/g", n),
             "link over": lambda: self.link("e/g", f),
         }
-        await tries[operation]()
+        await operations[operation]()
 
     async def link(self, path: str, new: Loc) -> None:
         """link begins with a lookup of the old name, as in the kernel."""
@@ -211,14 +210,14 @@ def anyio_backend() -> str:
 Table = tuple[list[Case], list[Verdict]]
 
 
-def tried(base: Path, count: int, seed: int = 1) -> Table:
+def kernel_table(base: Path, count: int, seed: int = 1) -> Table:
     drawn = cases(count, seed)
     return drawn, kernel_verdicts(base, drawn)
 
 
 @pytest.fixture(scope="module")
 def table(tmp_path_factory: pytest.TempPathFactory) -> Table:
-    return tried(tmp_path_factory.mktemp("kernel"), CASES)
+    return kernel_table(tmp_path_factory.mktemp("kernel"), CASES)
 
 
 async def differences(
@@ -228,47 +227,49 @@ async def differences(
     async with Graph(top):
         bench = Bench(top)
         for number, (case, verdict) in enumerate(zip(drawn, wanted, strict=True)):
-            scene = Scene(bench)
+            scene = Scenario(bench)
             await scene.build(number, case)
-            mine = Verdict(await scene.error(case.operation), await scene.state())
-            if mine != verdict:
-                changed = {path: oct(st[0]) for path, st in mine.state.items() if verdict.state.get(path) != st}
-                told = {path: oct(st[0]) for path, st in verdict.state.items() if mine.state.get(path) != st}
-                found.append(f"{case}: {mine.error or 'done'} {changed}, the kernel: {verdict.error or 'done'} {told}")
+            actual = Verdict(await scene.error(case.operation), await scene.state())
+            if actual != verdict:
+                changed = {path: oct(st[0]) for path, st in actual.state.items() if verdict.state.get(path) != st}
+                expected = {path: oct(st[0]) for path, st in verdict.state.items() if actual.state.get(path) != st}
+                found.append(
+                    f"{case}: {actual.error or 'done'} {changed}, the kernel: {verdict.error or 'done'} {expected}"
+                )
             bench.close_all()
             if found and stop_at_first:
                 break
     return found
 
 
-def said(found: list[str]) -> str:
+def describe(found: list[str]) -> str:
     return f"{len(found)} differ:\n" + "\n".join(found[:20])
 
 
 @needs_root
 @pytest.mark.parametrize(("brick", "count"), [("memory", CASES), ("posix-xattr", 350), ("posix-sidecar", 350)])
-async def test_a_brick_decides_as_the_kernel_does(table: Table, brick: str, count: int, tmp_path: Path) -> None:
+async def test_brick_permission_checks_match_kernel(table: Table, brick: str, count: int, tmp_path: Path) -> None:
     drawn, verdicts = table
     found = await differences(BRICKS[brick](tmp_path), drawn[:count], verdicts[:count])
-    assert not found, said(found)
+    assert not found, describe(found)
 
 
 @needs_root
 @pytest.mark.soak
 @pytest.mark.parametrize("brick", BRICKS)
-async def test_a_brick_decides_many_more_cases_as_the_kernel_does(
+async def test_brick_permission_checks_match_kernel_in_many_random_cases(
     brick: str, tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
     seed = int.from_bytes(os.urandom(4), "big")
     (tmp_path / "plain").mkdir()
     (tmp_path / "brick").mkdir()
-    found = await differences(BRICKS[brick](tmp_path / "brick"), *tried(tmp_path / "plain", CASES_IN_SOAK, seed))
-    told = f"{brick}, seed {seed}: {CASES_IN_SOAK} cases, {len(found)} decided otherwise than by the kernel"
-    record_property("permissions", told)
-    assert not found, said(found)
+    found = await differences(BRICKS[brick](tmp_path / "brick"), *kernel_table(tmp_path / "plain", CASES_IN_SOAK, seed))
+    summary = f"{brick}, seed {seed}: {CASES_IN_SOAK} cases, {len(found)} decided otherwise than by the kernel"
+    record_property("permissions", summary)
+    assert not found, describe(found)
 
 
-def nothing(*_: object) -> None:
+def allow_all(*_: object) -> None:
     """A check that never refuses."""
 
 
@@ -280,27 +281,27 @@ def maskless(acl: acls.Acl) -> acls.Acl:
 
 
 DEFECTS: dict[str, tuple[object, str, Callable[..., object]]] = {
-    "access is not checked": (permissions, "check_access", nothing),
-    "open is not checked": (permissions, "check_open", nothing),
-    "directories may be searched by all": (permissions, "check_search", nothing),
-    "names are made by all": (permissions, "check_create", nothing),
-    "names are removed by all": (permissions, "check_remove", nothing),
-    "names are moved by all": (permissions, "check_rename", nothing),
-    "links are made by all": (permissions, "check_link", nothing),
-    "xattrs are read by all": (permissions, "check_get_xattr", nothing),
-    "xattrs are set by all": (permissions, "check_set_xattr", nothing),
-    "attributes are changed by all": (permissions, "check_attributes", lambda call, subject, new, *_: new),
-    "supplementary groups are forgotten": (permissions, "in_group", lambda call, gid: call.gid == gid),
-    "lists are not looked at": (acls, "permitted", lambda *_: False),
-    "the mask is forgotten": (acls, "permitted", lambda acl, *args: permitted(maskless(acl), *args)),
-    "programs stay programs": (permissions, "mode_after_write", lambda call, st: st.st_mode),
-    "any sticky directory is like another": (stat, "S_ISVTX", lambda: None),
+    "access is not checked": (permissions, "check_access", allow_all),
+    "open is not checked": (permissions, "check_open", allow_all),
+    "search is not checked": (permissions, "check_search", allow_all),
+    "create is not checked": (permissions, "check_create", allow_all),
+    "remove is not checked": (permissions, "check_remove", allow_all),
+    "rename is not checked": (permissions, "check_rename", allow_all),
+    "link is not checked": (permissions, "check_link", allow_all),
+    "getxattr is not checked": (permissions, "check_get_xattr", allow_all),
+    "setxattr is not checked": (permissions, "check_set_xattr", allow_all),
+    "setattr is not checked": (permissions, "check_attributes", lambda call, subject, new, *_: new),
+    "supplementary groups are ignored": (permissions, "in_group", lambda call, gid: call.gid == gid),
+    "ACLs are ignored": (acls, "permitted", lambda *_: False),
+    "the mask is ignored": (acls, "permitted", lambda acl, *args: permitted(maskless(acl), *args)),
+    "write keeps set-id bits": (permissions, "mode_after_write", lambda call, st: st.st_mode),
+    "sticky bit is ignored": (stat, "S_ISVTX", lambda: None),
 }
 
 
 @needs_root
 @pytest.mark.parametrize("defect", DEFECTS)
-async def test_a_planted_defect_is_found(table: Table, defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    module, name, instead = DEFECTS[defect]
-    monkeypatch.setattr(module, name, 0 if isinstance(getattr(module, name), int) else instead)
+async def test_planted_permission_bug_is_detected(table: Table, defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    module, name, replacement = DEFECTS[defect]
+    monkeypatch.setattr(module, name, 0 if isinstance(getattr(module, name), int) else replacement)
     assert await differences(Memory("brick"), *table, stop_at_first=True)

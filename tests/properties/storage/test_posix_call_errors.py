@@ -1,10 +1,10 @@
-"""storage/posix: every system call fails once, in every fop and at the start, and each time all is well afterwards.
+"""storage/posix: the brick stays consistent when any one system call fails, in any fop or at startup.
 
 Call number N of a fop is failed, for N = 0, 1, ... until the fop is over before that call. After each failure:
 
-- the fop has answered, with the error or without one; no descriptor is left open;
-- done again it works, or says that it was done;
-- names, handles and gfids agree, in this process and after a new start, and what was answered is there.
+- the fop has returned or raised, and has leaked no descriptor;
+- a retry succeeds, or reports that the change was already made;
+- entries, handles and gfids agree, before and after a restart, and acknowledged changes are present.
 """
 
 import errno
@@ -42,8 +42,8 @@ from volgraph.translators.storage.posix.disk.sidecar import SidecarMetadata
 CALLS_MAX = 200
 """More calls than any fop here makes."""
 CODES = (errno.EIO, errno.ENOSPC, errno.EDQUOT)
-AS_WELL = {errno.EIO: (errno.EUCLEAN,)}
-"""What a fop may answer for an error of the disk: EIO about one object alone means that it is damaged."""
+ALTERNATIVE_ERRNOS = {errno.EIO: (errno.EUCLEAN,)}
+"""Other errnos that a fop may raise for a disk error: EIO on a single object means that it is damaged."""
 
 
 @pytest.fixture(autouse=True)
@@ -52,42 +52,42 @@ def _no_check_after_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Posix, "calls_for_check", lambda self, error: False)
 
 
-# --- the judge --------------------------------------------------------------------------------------------------------
+# --- consistency checks -----------------------------------------------------------------------------------------------
 
 
-async def judge(w: World) -> None:
-    """Names, handles, gfids and the index agree."""
-    assert w.leaked() == set(), f"descriptors left open: {w.leaked()}"
-    handles = {path: os.lstat(path) for path in _handles(w.directory)}
-    for folder, names, files in os.walk(w.directory):
+async def assert_consistent(world: World) -> None:
+    """Assert that entries, handles and gfids agree."""
+    assert world.leaked() == set(), f"descriptors left open: {world.leaked()}"
+    handles = {path: os.lstat(path) for path in _handles(world.directory)}
+    for directory, names, files in os.walk(world.directory):
         if ".glusterfs" in names:
             names.remove(".glusterfs")
-        parent = await _gfid_of(w, Path(folder))
+        parent = await _gfid_of(world, Path(directory))
         for name in (*names, *files):
-            found = await w.brick.lookup(Call(), at(parent, os.fsencode(name)))
-            handle = w.handle(found.iatt.gfid)
+            found = await world.brick.lookup(Call(), at(parent, os.fsencode(name)))
+            handle = world.handle(found.iatt.gfid)
             assert handle in handles, f"{name} has no handle"
-            st = os.lstat(os.path.join(folder, name))
+            st = os.lstat(os.path.join(directory, name))
             if stat.S_ISDIR(st.st_mode):
                 assert os.readlink(handle).endswith(f"{parent.text}/{name}"), f"{name}: the handle names another place"
             else:
                 assert handles[handle].st_ino == st.st_ino, f"{name}: the handle is another object"
-            again = await w.brick.lookup(Call(), Loc(found.iatt.gfid))
+            again = await world.brick.lookup(Call(), Loc(found.iatt.gfid))
             assert again.iatt.st.st_size == found.iatt.st.st_size  # the object is found by its gfid too
 
 
-async def judge_leftovers(w: World) -> None:
-    """After a start nothing is left of removed objects, and the folders for unfinished ones are empty."""
-    named = {w.handle(ROOT_GFID)}
-    for folder, names, files in os.walk(w.directory):
+async def assert_no_leftovers(world: World) -> None:
+    """Assert that startup has left no orphaned handle, and has emptied the staging directories."""
+    named = {world.handle(ROOT_GFID)}
+    for directory, names, files in os.walk(world.directory):
         if ".glusterfs" in names:
             names.remove(".glusterfs")
-        parent = await _gfid_of(w, Path(folder))
-        named |= {w.handle(await w.find(os.fsencode(name), parent)) for name in (*names, *files)}
-    orphans = set(_handles(w.directory)) - named
+        parent = await _gfid_of(world, Path(directory))
+        named |= {world.handle(await world.find(os.fsencode(name), parent)) for name in (*names, *files)}
+    orphans = set(_handles(world.directory)) - named
     assert not orphans, f"handles without a name: {[path.name for path in orphans]}"
-    for folder in ("unlink", "landfill", "volgraph.new"):
-        assert os.listdir(w.directory / ".glusterfs" / folder) == [], folder
+    for staging in ("unlink", "landfill", "volgraph.new"):
+        assert os.listdir(world.directory / ".glusterfs" / staging) == [], staging
 
 
 def _handles(directory: Path) -> Iterator[Path]:
@@ -97,10 +97,10 @@ def _handles(directory: Path) -> Iterator[Path]:
                 yield from inner.iterdir()
 
 
-async def _gfid_of(w: World, folder: Path) -> Gfid:
+async def _gfid_of(world: World, directory: Path) -> Gfid:
     gfid = ROOT_GFID
-    for name in folder.relative_to(w.directory).parts:
-        gfid = await w.find(os.fsencode(name), gfid)
+    for name in directory.relative_to(world.directory).parts:
+        gfid = await world.find(os.fsencode(name), gfid)
     return gfid
 
 
@@ -122,8 +122,8 @@ def _statements_fail_too(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Iterator[Path]:
-    """In memory, where that keeps extended attributes: nothing here is about what survives a power loss."""
+def base_dir(tmp_path: Path) -> Iterator[Path]:
+    """A directory on tmpfs, if that supports xattrs. These tests do not depend on durability."""
     if os.path.isdir("/dev/shm"):
         with tempfile.TemporaryDirectory(dir="/dev/shm") as inside, suppress(OSError):
             os.setxattr(inside, "user.a", b"a")
@@ -132,85 +132,86 @@ def folder(tmp_path: Path) -> Iterator[Path]:
     yield tmp_path
 
 
-async def one_failure(directory: Path, mode: str, one: Case, number: int, code: int, done: bool = False) -> str:
-    """Fail one call of a fop that changes something, and judge the brick. Returns the name of that call; "" if the fop
-    makes fewer calls."""
+async def one_failure(directory: Path, mode: str, case: Case, number: int, code: int, done: bool = False) -> str:
+    """Fail one system call of a modifying fop, and check the brick. Return its name, or "" if it was not reached."""
     directory.mkdir()
     disk, seams = FailingDisk(), Seams()
     seams.blocking.disk = disk
-    assert one.effect is not None
+    assert case.effect is not None
     async with running(directory, mode, seams, health_check_interval=0, io_mode="inline") as hand:
-        w = World(hand.brick, directory, disk)
-        await w.fill()
-        error = await tried(w, one, number, code, done)
+        world = World(hand.brick, directory, disk)
+        await world.fill()
+        error = await run_with_fault(world, case, number, code, done)
         if not disk.failed:
             assert error is None
             return ""
         if error is not None:
-            first, w.new = w.new, w.gfid()
-            again = await answer_of(one, w)
+            first, world.new = world.new, world.gfid()
+            again = await error_of(case, world)
             if again is not None:
-                w.new = first
-            known = again is None or again.errno in one.done_before
-            assert known, f"{disk.failed} failed; done again: {again}"
-        assert await one.effect(w), f"{disk.failed} failed, the answer was {error}, and it is not done"
-        await judge(w)
+                world.new = first
+            known = again is None or again.errno in case.done_before
+            assert known, f"{disk.failed} failed; the retry gave: {again}"
+        assert await case.effect(world), f"{disk.failed} failed, the fop gave {error}, and the change is missing"
+        await assert_consistent(world)
     assert disk.open_now == set()
     async with running(directory, mode, health_check_interval=0, io_mode="inline") as hand:
         later = World(hand.brick, directory, disk)
-        later.d, later.f, later.new = w.d, w.f, w.new
-        await judge(later)
-        await judge_leftovers(later)
-        assert await one.effect(later)
+        later.d, later.f, later.new = world.d, world.f, world.new
+        await assert_consistent(later)
+        await assert_no_leftovers(later)
+        assert await case.effect(later)
     return disk.failed
 
 
-async def tried(w: World, one: Case, number: int, code: int, done: bool = False) -> OSError | None:
-    w.disk.arm(number, code, done)
-    error = await answer_of(one, w)
-    w.disk.disarm()
-    sensible = error is None or (code != SHORT and error.errno in (code, *AS_WELL.get(code, ()), errno.ESTALE))
-    assert sensible, f"{w.disk.failed} fails with {os.strerror(code)}, the fop with {error}"
+async def run_with_fault(world: World, case: Case, number: int, code: int, done: bool = False) -> OSError | None:
+    world.disk.arm(number, code, done)
+    error = await error_of(case, world)
+    world.disk.disarm()
+    is_expected = error is None or (
+        code != SHORT and error.errno in (code, *ALTERNATIVE_ERRNOS.get(code, ()), errno.ESTALE)
+    )
+    assert is_expected, f"{world.disk.failed} fails with {os.strerror(code)}, the fop with {error}"
     return error
 
 
-async def answer_of(one: Case, w: World) -> OSError | None:
+async def error_of(case: Case, world: World) -> OSError | None:
     try:
-        await one.act(w)
+        await case.act(world)
     except OSError as error:
         return error
     return None
 
 
-async def read_failures(directory: Path, mode: str, one: Case, code: int) -> list[str]:
+async def read_failures(directory: Path, mode: str, case: Case, code: int) -> list[str]:
     """Fail each call of a fop that changes nothing, all on one brick."""
     disk, seams = FailingDisk(), Seams()
     seams.blocking.disk = disk
     failed: list[str] = []
     async with running(directory, mode, seams, health_check_interval=0, io_mode="inline") as hand:
-        w = World(hand.brick, directory, disk)
-        await w.fill()
+        world = World(hand.brick, directory, disk)
+        await world.fill()
         for number in range(CALLS_MAX):
             hand.brick.brick._gfids.clear()
-            await tried(w, one, number, code)
+            await run_with_fault(world, case, number, code)
             if not disk.failed:
                 break
             failed.append(disk.failed)
-            assert await answer_of(one, w) is None, f"{disk.failed} had failed, and it does not work any more"
-            assert w.leaked() == set(), f"{disk.failed} fails, and leaves a descriptor"
-        await judge(w)
+            assert await error_of(case, world) is None, f"{disk.failed} had failed, and the retry fails"
+            assert world.leaked() == set(), f"{disk.failed} fails, and leaves a descriptor"
+        await assert_consistent(world)
     assert disk.open_now == set()
     return failed
 
 
-async def failures(directory: Path, mode: str, one: Case, code: int, done: bool = False) -> list[str]:
+async def failures(directory: Path, mode: str, case: Case, code: int, done: bool = False) -> list[str]:
     """Fail every call of a fop in turn; return their names."""
-    if one.effect is None:
-        return await read_failures(directory, mode, one, code)
+    if case.effect is None:
+        return await read_failures(directory, mode, case, code)
     failed: list[str] = []
     for number in range(CALLS_MAX):
         try:
-            name = await one_failure(directory / str(number), mode, one, number, code, done)
+            name = await one_failure(directory / str(number), mode, case, number, code, done)
         except BaseException as error:
             error.add_note(f"call number {number}, {os.strerror(code)}")
             raise
@@ -220,8 +221,8 @@ async def failures(directory: Path, mode: str, one: Case, code: int, done: bool 
     raise AssertionError(f"more than {CALLS_MAX} calls")
 
 
-CHANGING = [name for name, one in CASES.items() if one.effect is not None]
-READING = [name for name, one in CASES.items() if one.effect is None]
+CHANGING = [name for name, case in CASES.items() if case.effect is not None]
+READING = [name for name, case in CASES.items() if case.effect is None]
 
 
 EACH_KIND = ["create", "mkdir", "unlink", "rename over a file", "writev", "setxattr", "xattrop"]
@@ -241,8 +242,8 @@ NATIVE = MODES[0]
         ],
     ),
 )
-def test_a_call_that_fails_leaves_nothing_half_done(folder: Path, mode: str, name: str, code: int) -> None:
-    assert anyio.run(failures, folder, mode, CASES[name], code)
+def test_failed_system_call_leaves_brick_consistent(base_dir: Path, mode: str, name: str, code: int) -> None:
+    assert anyio.run(failures, base_dir, mode, CASES[name], code)
 
 
 @pytest.mark.parametrize(
@@ -255,22 +256,22 @@ def test_a_call_that_fails_leaves_nothing_half_done(folder: Path, mode: str, nam
         ],
     ),
 )
-def test_a_call_that_is_done_and_says_it_failed_leaves_nothing_half_done(folder: Path, mode: str, name: str) -> None:
-    assert anyio.run(failures, folder, mode, CASES[name], errno.EIO, True)
+def test_system_call_failing_after_effect_leaves_brick_consistent(base_dir: Path, mode: str, name: str) -> None:
+    assert anyio.run(failures, base_dir, mode, CASES[name], errno.EIO, True)
 
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("name", ["readv", "readv anonymous", "writev", "rchecksum", "copy_file_range"])
-def test_a_call_that_comes_short_does_not_show(folder: Path, mode: str, name: str) -> None:
-    anyio.run(failures, folder, mode, CASES[name], SHORT)
+def test_short_reads_and_writes_do_not_fail_fop(base_dir: Path, mode: str, name: str) -> None:
+    anyio.run(failures, base_dir, mode, CASES[name], SHORT)
 
 
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize("done", [False, True], ids=["not done", "done all the same"])
-def test_the_end_of_a_file_without_a_name_leaves_nothing_whatever_fails(folder: Path, mode: str, done: bool) -> None:
+@pytest.mark.parametrize("done", [False, True], ids=["without effect", "with effect"])
+def test_failed_release_of_unlinked_file_leaves_nothing_after_restart(base_dir: Path, mode: str, done: bool) -> None:
     async def run() -> int:
         for number in range(CALLS_MAX):
-            directory = folder / str(number)
+            directory = base_dir / str(number)
             directory.mkdir()
             disk, seams = FailingDisk(), Seams()
             seams.blocking.disk = disk
@@ -283,7 +284,7 @@ def test_the_end_of_a_file_without_a_name_leaves_nothing_whatever_fails(folder: 
                 disk.disarm()
             assert disk.open_now == set()
             async with running(directory, mode, health_check_interval=0, io_mode="inline") as hand:
-                await judge_leftovers(World(hand.brick, directory, disk))
+                await assert_no_leftovers(World(hand.brick, directory, disk))
                 assert gfid not in hand.brick.brick.metadata.gfids(Gfid(), 10)
             if not disk.failed:
                 return number
@@ -292,16 +293,15 @@ def test_the_end_of_a_file_without_a_name_leaves_nothing_whatever_fails(folder: 
     assert anyio.run(run) >= 2
 
 
-def test_an_undo_left_out_is_found(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The sweep itself: it must not pass a brick that leaves half an object behind."""
+def test_sweep_detects_missing_create_rollback(base_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Creation, "_undo", lambda self, dir_fd, name: None)
     for name in ("create", "mknod", "symlink"):
-        (folder / name).mkdir()
+        (base_dir / name).mkdir()
         with pytest.raises((AssertionError, OSError)):
-            anyio.run(failures, folder / name, MODES[0], CASES[name], errno.EIO)
+            anyio.run(failures, base_dir / name, MODES[0], CASES[name], errno.EIO)
 
 
-# --- the start --------------------------------------------------------------------------------------------------------
+# --- startup ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -316,26 +316,25 @@ def test_an_undo_left_out_is_found(folder: Path, monkeypatch: pytest.MonkeyPatch
         ],
     ),
 )
-def test_a_call_that_fails_at_the_start_names_the_brick_and_leaves_it_startable(
-    folder: Path, mode: str, done: bool, used: bool, code: int
+def test_startup_failure_names_brick_and_allows_restart(
+    base_dir: Path, mode: str, done: bool, used: bool, code: int
 ) -> None:
-    """A brick alone fails to start. Below a cluster it is a child that is down, if the error is one that a disk
-    gives."""
+    """A standalone brick fails to start. Below a cluster, a disk error only takes the child down."""
 
     async def run() -> list[str]:
         failed: list[str] = []
         for number in range(CALLS_MAX):
-            directory = folder / str(number)
+            directory = base_dir / str(number)
             directory.mkdir()
             if used:
                 async with running(directory, mode, io_mode="inline") as hand:
-                    w = World(hand.brick, directory, FailingDisk())
-                    await w.fill()
+                    world = World(hand.brick, directory, FailingDisk())
+                    await world.fill()
             name = await failed_start(directory, mode, number, code, done)
             async with running(directory, mode, io_mode="inline") as hand:
-                w = World(hand.brick, directory, FailingDisk())
-                await judge(w)
-                await judge_leftovers(w)
+                world = World(hand.brick, directory, FailingDisk())
+                await assert_consistent(world)
+                await assert_no_leftovers(world)
                 if used:
                     assert await hand.names() == [b"d", b"empty", b"s", b"second", b"tree"]
             if not name:
@@ -351,14 +350,14 @@ async def failed_start(directory: Path, mode: str, number: int, code: int, done:
     disk, seams = FailingDisk(), Seams()
     seams.blocking.disk = disk
     disk.arm(number, code, done)
-    said: OSError | None = None
+    raised: OSError | None = None
     try:
         async with running(directory, mode, seams, io_mode="inline", health_check_interval=0):
             disk.disarm()
     except OSError as error:
-        said = error
-    told = said is None or (said.errno == code and str(directory) in str(said))
-    assert told, f"{disk.failed} fails with {os.strerror(code)}, the start with {said}"
+        raised = error
+    is_reported = raised is None or (raised.errno == code and str(directory) in str(raised))
+    assert is_reported, f"{disk.failed} fails with {os.strerror(code)}, the start with {raised}"
     assert disk.open_now == set(), f"{disk.failed} failed, and descriptors are left open"
     failed = disk.failed
     brick = Posix("brick", directory=str(directory), metadata=mode, io_mode="inline", health_check_interval=0)

@@ -1,4 +1,4 @@
-"""storage/posix: a process that is killed, what the sweep after it finds, and what a sync brings to the disk."""
+"""storage/posix: killed processes, the recovery sweep, and what each sync makes durable."""
 
 import errno
 import os
@@ -29,18 +29,18 @@ from volgraph.translators.storage.posix.disk.recovery import sweep
 ONE = b"\0\0\0\1" * 3
 
 
-# --- killed for real --------------------------------------------------------------------------------------------------
+# --- killed processes -------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def scratch() -> Iterator[str]:
-    with tempfile.TemporaryDirectory(dir=scratch_folder()) as folder:
-        yield folder
+    with tempfile.TemporaryDirectory(dir=scratch_folder()) as directory:
+        yield directory
 
 
 @in_both_modes
 @pytest.mark.parametrize(("kills", "seed"), [(20, 1), soak(500, None)])
-def test_a_process_that_is_killed_leaves_each_fop_done_or_undone(
+def test_fops_are_atomic_when_process_is_killed(
     mode: str, kills: int, seed: int | None, scratch: str, record_property: Callable[[str, object], None]
 ) -> None:
     seed = seed or int.from_bytes(os.urandom(4), "big")
@@ -53,19 +53,17 @@ def test_a_process_that_is_killed_leaves_each_fop_done_or_undone(
 
 
 async def with_orphans(hand: Hand) -> list[Gfid]:
-    """What a crash may leave: a handle whose file has no name, and one whose directory is missing."""
-    file, folder = await hand.file(b"f", b"x"), await hand.dir(b"d")
+    """Create what a crash may leave: orphaned handles of a file and of a directory."""
+    file, directory = await hand.file(b"f", b"x"), await hand.dir(b"d")
     os.unlink(hand.directory / "f")
     os.rmdir(hand.directory / "d")
-    return [file, folder]
+    return [file, directory]
 
 
 @pytest.mark.anyio
 @in_both_modes
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
-async def test_after_a_crash_handles_without_a_name_are_removed_while_the_brick_works(
-    tmp_path: Path, mode: str, io_mode: str
-) -> None:
+async def test_background_sweep_removes_orphaned_handles_after_crash(tmp_path: Path, mode: str, io_mode: str) -> None:
     async with running(tmp_path, mode) as hand:
         orphans = await with_orphans(hand)
         kept = await hand.file(b"kept", b"y")
@@ -80,11 +78,11 @@ async def test_after_a_crash_handles_without_a_name_are_removed_while_the_brick_
 
 @pytest.mark.anyio
 @in_both_modes
-async def test_a_sweep_that_the_end_of_the_brick_cuts_off_is_made_at_the_next_start(tmp_path: Path, mode: str) -> None:
+async def test_interrupted_sweep_runs_again_at_next_start(tmp_path: Path, mode: str) -> None:
     async with running(tmp_path, mode) as hand:
         orphans = await with_orphans(hand)
     killed(tmp_path)
-    with opened(str(tmp_path), mode, Disk()) as brick:  # here nothing runs beside the fops
+    with opened(str(tmp_path), mode, Disk()) as brick:  # runs no background tasks
         assert not brick.brick.owner.swept
     async with running(tmp_path, mode) as hand:
         await until(lambda: hand.brick.brick.owner.swept)
@@ -93,7 +91,7 @@ async def test_a_sweep_that_the_end_of_the_brick_cuts_off_is_made_at_the_next_st
 
 @pytest.mark.both_loops
 @pytest.mark.anyio
-async def test_a_start_after_a_clean_end_looks_at_no_handle(tmp_path: Path) -> None:
+async def test_start_after_clean_shutdown_scans_no_handles(tmp_path: Path) -> None:
     async with running(tmp_path) as hand:
         await hand.file(b"f", b"x")
     disk = Watched()
@@ -105,11 +103,11 @@ async def test_a_start_after_a_clean_end_looks_at_no_handle(tmp_path: Path) -> N
 
 @pytest.mark.anyio
 @in_both_modes
-async def test_a_sweep_leaves_alone_what_is_open_and_has_no_name(tmp_path: Path, mode: str) -> None:
+async def test_sweep_keeps_unlinked_open_files(tmp_path: Path, mode: str) -> None:
     async with running(tmp_path, mode) as hand:
         open_file, removed = await hand.file(b"f", b"x"), await hand.file(b"g", b"y")
         fd, other = await hand.opened(open_file), await hand.opened(removed)
-        os.unlink(tmp_path / "f")  # behind the brick's back
+        os.unlink(tmp_path / "f")  # out of band
         await hand.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"g"))
         for _ in sweep(hand.brick.brick):
             pass
@@ -119,34 +117,32 @@ async def test_a_sweep_leaves_alone_what_is_open_and_has_no_name(tmp_path: Path,
         hand.brick.release(other)
 
 
-def test_a_sweep_keeps_what_an_ordinary_user_may_not_look_at() -> None:
+def test_sweep_keeps_handles_below_unreadable_directory() -> None:
     def kept() -> str:
-        with opened(str(folder), "sidecar", Disk()) as brick:
+        with opened(str(directory), "sidecar", Disk()) as brick:
             session = Session(brick)
             session.mkdir("d", "d")
             session.mkdir("d/k", "k")
             session.create("d/f", "f")
-        os.chmod(folder / "d", 0)
-        killed(folder)
-        with opened(str(folder), "sidecar", Disk()) as brick:
+        os.chmod(directory / "d", 0)
+        killed(directory)
+        with opened(str(directory), "sidecar", Disk()) as brick:
             for _ in sweep(brick.brick):
                 pass
             assert brick.brick.owner.swept
-        os.chmod(folder / "d", 0o755)
-        with opened(str(folder), "sidecar", Disk()) as brick:
+        os.chmod(directory / "d", 0o755)
+        with opened(str(directory), "sidecar", Disk()) as brick:
             for name in "dkf":
                 brick.brick.find(gfid_of(name))
         return "kept"
 
-    with users_folder(IN_MEMORY) as folder:
+    with users_folder(IN_MEMORY) as directory:
         assert in_a_process_of_its_own(kept) == "kept"
 
 
 @pytest.mark.anyio
 @in_both_modes
-async def test_an_object_with_marks_whose_entry_in_the_heal_index_is_lost_is_listed_again(
-    tmp_path: Path, mode: str
-) -> None:
+async def test_sweep_restores_lost_heal_index_entries(tmp_path: Path, mode: str) -> None:
     async with running(tmp_path, mode) as hand:
         blamed = [await hand.file(b"f"), await hand.dir(b"d")]
         for gfid in blamed:
@@ -160,8 +156,8 @@ async def test_an_object_with_marks_whose_entry_in_the_heal_index_is_lost_is_lis
 
 @pytest.mark.anyio
 @in_both_modes
-async def test_an_entry_in_the_heal_index_that_has_outlived_its_marks_goes(tmp_path: Path, mode: str) -> None:
-    """No heal would remove it, and each would look at the object."""
+async def test_sweep_removes_heal_index_entries_without_counters(tmp_path: Path, mode: str) -> None:
+    """No heal would remove them, and every heal would inspect their objects."""
     async with running(tmp_path, mode) as hand:
         healed, blamed = [await hand.file(b"f"), await hand.dir(b"d")], await hand.file(b"g")
         await hand.brick.setxattr(Call(), Loc(blamed), {"trusted.afr.x": ONE})
@@ -178,9 +174,7 @@ async def test_an_entry_in_the_heal_index_that_has_outlived_its_marks_goes(tmp_p
 
 @pytest.mark.anyio
 @in_both_modes
-async def test_an_object_with_marks_that_lost_its_handle_too_is_listed_when_its_name_is_looked_up(
-    tmp_path: Path, mode: str
-) -> None:
+async def test_lookup_restores_index_entry_of_file_that_lost_its_handle(tmp_path: Path, mode: str) -> None:
     async with running(tmp_path, mode) as hand:
         gfid = await hand.file(b"f")
         await hand.brick.setxattr(Call(), Loc(gfid), {"trusted.afr.x": ONE})
@@ -194,9 +188,7 @@ async def test_an_object_with_marks_that_lost_its_handle_too_is_listed_when_its_
 
 @pytest.mark.anyio
 @in_both_modes
-async def test_a_directory_that_was_not_put_in_its_place_goes_with_what_the_disk_kept_in_it(
-    tmp_path: Path, mode: str
-) -> None:
+async def test_startup_removes_staged_directory_and_its_contents(tmp_path: Path, mode: str) -> None:
     async with running(tmp_path, mode) as hand:
         gfid = await hand.dir(b"d")
         inner = await hand.file(b"f", b"x", parent=gfid)
@@ -206,11 +198,11 @@ async def test_a_directory_that_was_not_put_in_its_place_goes_with_what_the_disk
         assert not any(os.path.lexists(hand.handle(gone)) for gone in (gfid, inner))
 
 
-# --- the end ----------------------------------------------------------------------------------------------------------
+# --- shutdown ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.anyio
-async def test_a_brick_that_could_not_be_synced_at_its_end_did_not_end_cleanly(tmp_path: Path) -> None:
+async def test_failed_final_sync_records_unclean_shutdown(tmp_path: Path) -> None:
     disk = Watched()
     async with running(tmp_path, seams=seams_on(disk)) as hand:
         await hand.file(b"f", b"x")
@@ -222,7 +214,7 @@ async def test_a_brick_that_could_not_be_synced_at_its_end_did_not_end_cleanly(t
 
 
 @pytest.mark.anyio
-async def test_a_torn_record_of_the_owner_is_none_of_a_clean_end(tmp_path: Path) -> None:
+async def test_torn_owner_record_makes_brick_suspect(tmp_path: Path) -> None:
     async with running(tmp_path):
         pass
     record = tmp_path / ".glusterfs" / "volgraph.owner"
@@ -236,7 +228,7 @@ async def test_a_torn_record_of_the_owner_is_none_of_a_clean_end(tmp_path: Path)
 
 @pytest.mark.anyio
 @in_both_modes
-async def test_making_moving_and_removing_files_waits_for_no_disk(tmp_path: Path, mode: str) -> None:
+async def test_ordinary_entry_changes_issue_no_sync(tmp_path: Path, mode: str) -> None:
     disk = Watched()
     async with running(tmp_path, mode, seams_on(disk)) as hand:
         disk.calls.clear()
@@ -252,27 +244,27 @@ async def test_making_moving_and_removing_files_waits_for_no_disk(tmp_path: Path
 
 
 @pytest.mark.anyio
-async def test_fsyncdir_syncs_the_handles_of_what_was_named_since_the_last_one(tmp_path: Path) -> None:
+async def test_fsyncdir_syncs_handles_of_new_entries_once(tmp_path: Path) -> None:
     disk = Watched()
     async with running(tmp_path, "auto", seams_on(disk)) as hand:
-        folder = await hand.dir(b"d")
+        directory = await hand.dir(b"d")
 
         async def syncs(gfid: Gfid, xdata: Xdata | None = None) -> int:
             disk.calls.clear()
             await hand.brick.fsyncdir(Call(xdata=xdata), Fd(gfid))
             return disk.calls.count("fsync")
 
-        beside = 1 if hand.brick.brick.metadata.apart else 0
-        assert await syncs(ROOT_GFID, {SYNC_DIR_ONLY_KEY: 1}) == 1 + beside
-        assert await syncs(ROOT_GFID) == 4 + beside  # itself, and the three folders above a handle
-        assert await syncs(ROOT_GFID) == 1 + beside
-        await hand.file(b"f", parent=folder)
-        assert await syncs(ROOT_GFID) == 1 + beside
-        assert await syncs(folder) == 4 + beside
+        sidecar_syncs = 1 if hand.brick.brick.metadata.apart else 0
+        assert await syncs(ROOT_GFID, {SYNC_DIR_ONLY_KEY: 1}) == 1 + sidecar_syncs
+        assert await syncs(ROOT_GFID) == 4 + sidecar_syncs  # itself, and the three directories above a handle
+        assert await syncs(ROOT_GFID) == 1 + sidecar_syncs
+        await hand.file(b"f", parent=directory)
+        assert await syncs(ROOT_GFID) == 1 + sidecar_syncs
+        assert await syncs(directory) == 4 + sidecar_syncs
 
 
 @pytest.mark.anyio
-async def test_what_an_fsyncdir_that_failed_was_to_sync_is_synced_by_the_next(tmp_path: Path) -> None:
+async def test_fsyncdir_retries_handles_after_failed_sync(tmp_path: Path) -> None:
     disk = Watched()
     async with running(tmp_path, "auto", seams_on(disk)) as hand:
         await hand.dir(b"d")
@@ -289,7 +281,7 @@ def gfid(number: int) -> Gfid:
     return Gfid(number.to_bytes(16, "big"))
 
 
-def test_what_is_named_while_a_sync_is_under_way_is_left_to_the_next() -> None:
+def test_handle_added_during_sync_stays_pending() -> None:
     unsynced = UnsyncedHandles()
     unsynced.named(ROOT_GFID, gfid(1))
     unsynced.named(ROOT_GFID, gfid(2))
@@ -303,12 +295,12 @@ def test_what_is_named_while_a_sync_is_under_way_is_left_to_the_next() -> None:
     assert list(left.named) == [gfid(2)]
 
 
-def test_beyond_the_limit_nothing_is_remembered_and_everything_is_synced_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsynced_handle_overflow_falls_back_to_one_syncfs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handles, "UNSYNCED_MAX", 10)
     disk, unsynced = Watched(), UnsyncedHandles()
     for number in range(1, 12):
         unsynced.named(gfid(number % 2 + 1), gfid(number))
-    to_sync = unsynced.of(gfid(9))  # of any directory: it is not known which were named in
+    to_sync = unsynced.of(gfid(9))  # any directory, because the affected ones are no longer tracked
     assert to_sync is not None
     to_sync.sync(disk, -1)
     assert disk.calls == ["syncfs"]

@@ -1,7 +1,7 @@
-"""No race of names leads a brick out of its directory.
+"""No symlink race lets a brick escape its directory.
 
-Neither programs that swap directories and symlinks on the disk achieve that, nor a swap before any one system call. The
-canary lies outside the brick: it is neither changed nor returned.
+Directories and symlinks are swapped by other processes, and before each system call. A canary outside the brick must be
+neither changed nor read.
 """
 
 import errno
@@ -31,8 +31,8 @@ from volgraph.translators import Posix
 # --- a swap before any one system call -------------------------------------------------------------------------------
 
 
-class Interfering(Disk):
-    """The disk; before call number `at` of an action, and before the next one if `back`, `swap` comes in between."""
+class SwappingDisk(Disk):
+    """Calls `swap` before system call number `at`, and again before the next one if `back` is set."""
 
     def __init__(self) -> None:
         self.swap: Callable[[], None] | None = None
@@ -43,7 +43,7 @@ class Interfering(Disk):
 
     def _interfered(self, call: Callable[..., Any]) -> Callable[..., Any]:
         def interfered(*args: Any, **kwargs: Any) -> Any:
-            swap, self.swap = self.swap, None  # not while one is under way
+            swap, self.swap = self.swap, None  # not re-entrant
             if swap is not None:
                 self.calls += 1
                 if self.calls == self.at or (self.back and self.calls == self.at + 1):
@@ -55,8 +55,8 @@ class Interfering(Disk):
         return interfered
 
 
-class Careless(Interfering):
-    """The planted defect: what is opened may be a symlink."""
+class FollowsSymlinks(SwappingDisk):
+    """The planted bug: `open` follows symlinks."""
 
     open = staticmethod(lambda path, flags, *args, **kwargs: os.open(path, flags & ~os.O_NOFOLLOW, *args, **kwargs))
 
@@ -130,8 +130,8 @@ async def listed(tree: Tree, loc: Loc) -> list[Any]:
     brick, fd = tree.hand.brick, Fd(loc.gfid, os.O_RDONLY, is_dir=True)
     await brick.opendir(Call(), loc, fd)
     try:
-        asked = tree.hand.call(**{"list-xattr": 1, "glusterfs.content": 100})
-        return [(await brick.readdirp(asked, fd, 1 << 16, 0)).entries]
+        call = tree.hand.call(**{"list-xattr": 1, "glusterfs.content": 100})
+        return [(await brick.readdirp(call, fd, 1 << 16, 0)).entries]
     finally:
         brick.release(fd)
 
@@ -175,8 +175,8 @@ ACTIONS: dict[str, Action] = {
     "link by name": lambda t: t.hand.brick.link(Call(), t.at(b"f"), t.at(b"new", "top")),
     "unlink": lambda t: t.hand.brick.unlink(Call(), t.at(b"f")),
     "rmdir": lambda t: t.hand.brick.rmdir(Call(), t.at(b"empty")),
-    "rmdir with all that is in it": lambda t: t.hand.brick.rmdir(Call(), t.at(b"d", "top"), 1),
-    "rmdir with all that is in it, deep": lambda t: t.hand.brick.rmdir(Call(), t.at(b"s"), 1),
+    "recursive rmdir": lambda t: t.hand.brick.rmdir(Call(), t.at(b"d", "top"), 1),
+    "recursive rmdir, deep": lambda t: t.hand.brick.rmdir(Call(), t.at(b"s"), 1),
     "rename": lambda t: t.hand.brick.rename(Call(), t.at(b"f"), t.at(b"new")),
     "rename over a file": lambda t: t.hand.brick.rename(Call(), t.at(b"f"), t.at(b"g")),
     "rename into the directory": lambda t: t.hand.brick.rename(Call(), t.at(b"h", "top"), t.at(b"f")),
@@ -185,42 +185,41 @@ ACTIONS: dict[str, Action] = {
 }
 
 SWAPS = {"the directory": "d", "the file": "d/f", "the inner directory": "d/s"}
-"""What is exchanged for a symlink to its like in the canary."""
+"""The paths that are swapped with a symlink to their counterpart in the canary."""
 
 
-async def betrayals(folder: Path, mode: str, action: str, disk: Interfering) -> list[str]:
-    """Repeat the action, with a swap before its first system call, before its second, and so on. Returns what goes
-    wrong."""
-    canary = make_canary(folder)
+async def escapes(directory: Path, mode: str, action: str, disk: SwappingDisk) -> list[str]:
+    """Repeat the action with a swap before each of its system calls in turn. Return the escapes."""
+    canary = make_canary(directory)
     before = picture(canary)
-    (folder / "brick").mkdir()
+    (directory / "brick").mkdir()
     found: list[str] = []
     numbers = itertools.count()
-    async with running(folder / "brick", mode, Seams(blocking=Pool(disk=disk))) as hand:
+    async with running(directory / "brick", mode, Seams(blocking=Pool(disk=disk))) as hand:
         for (what, path), back in itertools.product(SWAPS.items(), (False, True)):
             for at in itertools.count(1):
                 tree = Tree(hand, next(numbers))
                 await tree.make()
                 link = hand.directory / f"link-{tree.number}"
                 os.symlink(canary / path.removeprefix("d").removeprefix("/"), link)
-                said = await _do(tree, ACTIONS[action], disk, at, back, tree.place / path, link)
-                told = f"{action}: a swap of {what} before call {at}{', and back' if back else ''}"
-                if CANARY.decode() in said:
-                    found.append(f"{told} told of the canary: {said}")
+                result = await _do(tree, ACTIONS[action], disk, at, back, tree.place / path, link)
+                context = f"{action}: a swap of {what} before call {at}{', and back' if back else ''}"
+                if CANARY.decode() in result:
+                    found.append(f"{context} leaked the canary: {result}")
                 if picture(canary) != before:
-                    found.append(f"{told} changed the canary")
+                    found.append(f"{context} changed the canary")
                     return found
                 if disk.calls < at:
                     break
     return found
 
 
-async def _do(tree: Tree, action: Action, disk: Interfering, at: int, back: bool, path: Path, link: Path) -> str:
-    """What the action answered, as text."""
+async def _do(tree: Tree, action: Action, disk: SwappingDisk, at: int, back: bool, path: Path, link: Path) -> str:
+    """Return the action's result or errno, as text."""
     disk.at, disk.back, disk.calls, disk.swapped = at, back, 0, False
 
     def swap() -> None:
-        with suppress(FileNotFoundError):  # the action has taken it away
+        with suppress(FileNotFoundError):  # the action has removed it
             exchange(path, link)
 
     disk.swap = swap
@@ -243,42 +242,42 @@ WITH_A_SIDECAR = ["lookup", "create", "list", "setxattr by name", "xattrop by na
         ci=[(action, "sidecar" if action in WITH_A_SIDECAR else MODES[0]) for action in ACTIONS],
     ),
 )
-def test_no_swap_before_any_system_call_leads_out(action: str, mode: str) -> None:
-    with users_folder(IN_MEMORY) as folder:
-        assert anyio.run(betrayals, folder, mode, action, Interfering()) == []
+def test_symlink_swap_before_any_system_call_cannot_escape_brick(action: str, mode: str) -> None:
+    with users_folder(IN_MEMORY) as directory:
+        assert anyio.run(escapes, directory, mode, action, SwappingDisk()) == []
 
 
 @pytest.mark.parametrize("action", ["create over a file", "open by name", "list by name"])
-def test_a_brick_that_opens_symlinks_is_found_out(action: str) -> None:
-    with users_folder(IN_MEMORY) as folder:
-        assert anyio.run(betrayals, folder, MODES[0], action, Careless())
+def test_swap_check_detects_brick_that_follows_symlinks(action: str) -> None:
+    with users_folder(IN_MEMORY) as directory:
+        assert anyio.run(escapes, directory, MODES[0], action, FollowsSymlinks())
 
 
-# --- programs that swap, and a brick that writes ---------------------------------------------------------------------
+# --- concurrent swaps by other processes ------------------------------------------------------------------------------
 
 
 @attrs.define
 class Race:
-    """A volume over a brick in which other programs swap names. Its answers are kept, but not its errors."""
+    """A volume over a brick in which other processes swap entries. Results are checked, and errors only counted."""
 
     volume: volgraph.Volume
     gfids: dict[bytes, Gfid] = attrs.field(factory=dict)
     done: int = 0
     refused: int = 0
-    betrayed: list[str] = attrs.field(factory=list)
+    leaks: list[str] = attrs.field(factory=list)
 
     async def attempt(self, action: Awaitable[Any]) -> None:
         try:
-            said = repr(await action)
+            result = repr(await action)
         except OSError:
             self.refused += 1
             return
         self.done += 1
-        if CANARY.decode() in said:
-            self.betrayed.append(said)
+        if CANARY.decode() in result:
+            self.leaks.append(result)
 
     async def write(self, path: str) -> None:
-        """By paths, everything that a volume can do below a directory that comes and goes."""
+        """Run every kind of path operation below a directory that is being swapped."""
         vol = self.volume
         await self.attempt(vol.write_bytes(f"{path}/f", b"written"))
         await self.attempt(vol.write_bytes(f"{path}/new", b"written"))
@@ -294,7 +293,7 @@ class Race:
         await self.attempt(vol.unlink(f"{path}/newer"))
 
     async def write_by_gfid(self, call: Call, path: bytes) -> None:
-        """By the gfid that the directory had: fops whose names are swapped under their hands."""
+        """Run fops relative to the directory's original gfid while its entries are being swapped."""
         top, parent = self.volume.graph.top, self.gfids[path]
         for name in (b"f", b"g"):
             loc, fd = Loc(parent=parent, name=name), Fd(flags=os.O_RDWR)
@@ -310,7 +309,7 @@ class Race:
             top.release(fd)
 
     async def swap_by_fops(self, one: str, other: str) -> None:
-        """A client of the volume that swaps as the programs do."""
+        """Swap two entries through the volume."""
         for old, new in ((one, "away"), (other, one), (one, other), ("away", one)):
             await self.attempt(self.volume.rename(old, new))
 
@@ -319,10 +318,10 @@ async def _awaited(fop: Callable[..., Awaitable[Any]], *args: Any) -> Any:
     return await fop(*args)
 
 
-async def race(folder: Path, attempts: int) -> tuple[Race, list[str]]:
-    canary = make_canary(folder)
+async def race(directory: Path, attempts: int) -> tuple[Race, list[str]]:
+    canary = make_canary(directory)
     before = picture(canary)
-    brick = folder / "brick"
+    brick = directory / "brick"
     brick.mkdir()
     directories = ("d1", "d2", "d3", "d4", "d5")
     async with volgraph.open(Posix("brick", directory=str(brick))) as vol:
@@ -334,30 +333,30 @@ async def race(folder: Path, attempts: int) -> tuple[Race, list[str]]:
             run.gfids[name.encode()] = (await vol._paths.find(name)).found.gfid
             os.symlink(canary, brick / f"{name}.link")
             os.symlink(canary / "f", brick / name / "f.link")
-        # Directories are swapped in one place and files in another: below a symlink a program would swap the canary's.
+        # Directories and files are swapped in separate places. Otherwise the swapper would change the canary itself.
         one, two, files, more = (brick / name for name in ("d1", "d2", "d4", "d5"))
         with (
             swapping(EXCHANGES, one, brick / "d1.link", files / "f", files / "f.link") as exchanged,
-            swapping(DANCES, two, brick / "d2.link", more / "g", more / "f.link") as danced,
+            swapping(DANCES, two, brick / "d2.link", more / "g", more / "f.link") as renamed,
         ):
-            while not run.betrayed and run.done + run.refused < attempts:
+            while not run.leaks and run.done + run.refused < attempts:
                 for name in directories:
                     await run.write(name)
                     await run.write_by_gfid(vol._caller.call, name.encode())
                 await run.swap_by_fops("d3", "d3.link")
-    wrong = run.betrayed if picture(canary) == before else [*run.betrayed, "the canary has changed"]
-    assert min(*exchanged, *danced) > 100
-    return run, wrong
+    violations = run.leaks if picture(canary) == before else [*run.leaks, "the canary has changed"]
+    assert min(*exchanged, *renamed) > 100
+    return run, violations
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs renameat2")
 @pytest.mark.parametrize(("attempts", "backend"), [(2000, "asyncio"), soak(30_000, "asyncio"), soak(30_000, "trio")])
-def test_programs_that_swap_directories_and_symlinks_lead_no_brick_out(
+def test_concurrent_symlink_swaps_cannot_escape_brick(
     attempts: int, backend: str, tmp_path: Path, record_property: Any
 ) -> None:
-    run, wrong = anyio.run(race, tmp_path, attempts, backend=backend)
+    run, violations = anyio.run(race, tmp_path, attempts, backend=backend)
 
     record_property("path races", f"{backend}: {run.done} fops done, {run.refused} refused")
-    assert wrong == []
+    assert violations == []
     assert run.done > 100
     assert run.refused > 10

@@ -1,4 +1,4 @@
-"""storage/posix: the brick starts on every state that a power loss may leave, and keeps what it promised."""
+"""storage/posix starts from every state that a power loss may leave, and keeps its durability guarantees."""
 
 import random
 import stat as mode_bits
@@ -15,28 +15,28 @@ from tests.support.storage.bricks import in_both_modes, needs_xattrs
 from tests.support.storage.ordinary_user import IN_MEMORY, in_a_process_of_its_own, users_folder
 from volgraph.testing.crash.model import ROOT, Born, Image, Log
 
-FILE, FOLDER = Born(mode_bits.S_IFREG | 0o600), Born(mode_bits.S_IFDIR | 0o755)
+FILE, DIRECTORY = Born(mode_bits.S_IFREG | 0o600), Born(mode_bits.S_IFDIR | 0o755)
 SEED = 1
-Say = Callable[[str, object], None]
+RecordProperty = Callable[[str, object], None]
 
 
 @pytest.fixture
 def scratch() -> Iterator[str]:
-    with tempfile.TemporaryDirectory(dir=scratch_folder()) as folder:
-        yield folder
+    with tempfile.TemporaryDirectory(dir=scratch_folder()) as directory:
+        yield directory
 
 
-def show(say: Say, what: str, mode: str, report: Report) -> None:
-    say("power loss", f"{what}, {mode}: {report}")
+def check_report(record_property: RecordProperty, what: str, mode: str, report: Report) -> None:
+    record_property("power loss", f"{what}, {mode}: {report}")
     assert not report.violations, "\n".join(map(str, report.violations[:5]))
 
 
 @in_both_modes
-def test_every_fop_alone_is_whole_or_lost_and_what_was_synced_is_there(
-    mode: str, scratch: str, record_property: Say
+def test_single_fops_are_atomic_and_durable_across_power_loss(
+    mode: str, scratch: str, record_property: RecordProperty
 ) -> None:
     report = explore(recordings(mode, scratch, words(1)), scratch, SEED, most=25)
-    show(record_property, "single fops", mode, report)
+    check_report(record_property, "single fops", mode, report)
     assert report.distinct > 400
 
 
@@ -49,41 +49,43 @@ def test_every_fop_alone_is_whole_or_lost_and_what_was_synced_is_there(
         soak(3, 1000, None, {"most": 40, "mendings": 3}, id="1000 triples"),
     ],
 )
-def test_sequences_of_fops_are_whole_or_lost_and_what_was_synced_is_there(
+def test_fop_sequences_are_atomic_and_durable_across_power_loss(
     mode: str,
     length: int,
     drawn: int | None,
     seed: int | None,
     limits: dict[str, int],
     scratch: str,
-    record_property: Say,
+    record_property: RecordProperty,
 ) -> None:
     seed = seed or random.SystemRandom().randrange(1 << 32)
     every = list(words(length))
     chosen = random.Random(f"{seed}, {mode}").sample(every, drawn) if drawn else every
     report = explore(recordings(mode, scratch, chosen), scratch, seed, **limits)
-    show(record_property, f"{len(chosen)} sequences of {length} fops, seed {seed}", mode, report)
+    check_report(record_property, f"{len(chosen)} sequences of {length} fops, seed {seed}", mode, report)
 
 
 @in_both_modes
-def test_a_start_that_the_power_loss_meets_is_made_again(mode: str, scratch: str, record_property: Say) -> None:
-    show(record_property, "starts", mode, explore(starts(mode, scratch), scratch, SEED, most=120, mendings=20))
+def test_brick_recovers_from_power_loss_during_startup(
+    mode: str, scratch: str, record_property: RecordProperty
+) -> None:
+    check_report(record_property, "starts", mode, explore(starts(mode, scratch), scratch, SEED, most=120, mendings=20))
 
 
-def test_an_ordinary_users_brick_keeps_what_was_promised_too() -> None:
-    """For a mode that was widened for a healer only the end of the process is tried: the machine may forget it."""
+def test_unprivileged_brick_survives_power_loss() -> None:
+    """A mode that was widened for a heal is tested only against a kill, because a power loss may drop its record."""
 
-    def judged() -> str:
-        with tempfile.TemporaryDirectory(dir=folder) as scratch:
+    def explore_all() -> str:
+        with tempfile.TemporaryDirectory(dir=directory) as scratch:
             alone = [word for word in words(1) if word != ("heal",)]
             report = explore(recordings("sidecar", scratch, alone), scratch, SEED, most=8)
             healing = explore(recordings("sidecar", scratch, [("heal",)]), scratch, SEED, most=0, mendings=0)
             return "\n".join([str(report), str(healing), *map(str, report.violations + healing.violations)])
 
-    with users_folder(IN_MEMORY) as folder:
-        said = in_a_process_of_its_own(judged)
-    print(f"power loss, ordinary user: {said}")
-    assert said.count(" 0 violations") == 2, said
+    with users_folder(IN_MEMORY) as directory:
+        output = in_a_process_of_its_own(explore_all)
+    print(f"power loss, ordinary user: {output}")
+    assert output.count(" 0 violations") == 2, output
 
 
 # --- the mutants ------------------------------------------------------------------------------------------------------
@@ -92,12 +94,12 @@ PLANTED = [pytest.param(mutant, marks=[needs_xattrs] if mutant.mode == "xattr" e
 
 
 @pytest.mark.parametrize("mutant", PLANTED, ids=lambda mutant: mutant.id)
-def test_a_brick_that_syncs_too_little_or_too_late_is_found_out(mutant: Mutant) -> None:
+def test_planted_missing_or_late_sync_is_detected(mutant: Mutant) -> None:
     assert hunt(mutant).killed
 
 
 @pytest.mark.parametrize("mutant", PLANTED, ids=lambda mutant: mutant.id)
-def test_the_unbroken_brick_passes_where_its_mutants_are_found_out(mutant: Mutant) -> None:
+def test_planted_sync_bug_check_passes_on_unmodified_brick(mutant: Mutant) -> None:
     assert not hunt(mutant, planted=False).report.violations
 
 
@@ -105,14 +107,14 @@ def test_the_unbroken_brick_passes_where_its_mutants_are_found_out(mutant: Mutan
 
 
 def log() -> Log:
-    return Log(Image({ROOT: FOLDER}))
+    return Log(Image({ROOT: DIRECTORY}))
 
 
 def made(log: Log, name: bytes, born: Born = FILE, above: int = ROOT) -> int:
     log.begin()
-    thing = log.born(born)
-    log.add({("name", above, name): thing})
-    return thing
+    inode = log.born(born)
+    log.add({("name", above, name): inode})
+    return inode
 
 
 def changed(log: Log, *changes: dict[tuple[object, ...], object]) -> None:
@@ -134,7 +136,7 @@ def names(image: Image) -> set[bytes]:
     return {name for _, name, _ in image.tree()}
 
 
-def test_names_in_a_directory_are_kept_in_any_combination_until_it_is_synced() -> None:
+def test_disk_model_keeps_any_subset_of_unsynced_entries() -> None:
     disk = log()
     made(disk, b"a")
     made(disk, b"b")
@@ -149,7 +151,7 @@ def test_names_in_a_directory_are_kept_in_any_combination_until_it_is_synced() -
     assert [names(image) for image in images(disk)] == [{b"a", b"b"}]
 
 
-def test_a_rename_is_kept_whole_or_not_at_all() -> None:
+def test_disk_model_keeps_rename_atomic() -> None:
     disk = log()
     file = made(disk, b"a")
     disk.begin()
@@ -158,7 +160,7 @@ def test_a_rename_is_kept_whole_or_not_at_all() -> None:
     assert sorted(map(sorted, map(names, images(disk)))) == [[b"a"], [b"b"]]
 
 
-def test_an_entry_comes_with_the_attributes_that_its_object_had_but_without_its_data() -> None:
+def test_persisted_entry_implies_earlier_attributes_but_not_data() -> None:
     disk = log()
     file = made(disk, b"aside")
     changed(disk, {("attribute", file, "trusted.gfid"): b"g"})
@@ -171,7 +173,7 @@ def test_an_entry_comes_with_the_attributes_that_its_object_had_but_without_its_
     assert {(file, "user.later") in image.attributes for image in found} == {True, False}
 
 
-def test_fdatasync_pins_data_and_size_and_fsync_attributes_too() -> None:
+def test_fdatasync_pins_data_while_fsync_also_pins_attributes() -> None:
     disk = log()
     file = made(disk, b"a")
     disk.begin()
@@ -187,18 +189,18 @@ def test_fdatasync_pins_data_and_size_and_fsync_attributes_too() -> None:
     assert len(images(disk)) == 1
 
 
-def test_a_directory_goes_only_after_what_was_in_it() -> None:
+def test_disk_model_removes_directory_only_after_its_entries() -> None:
     disk = log()
-    folder = made(disk, b"d", FOLDER)
-    made(disk, b"f", above=folder)
+    directory = made(disk, b"d", DIRECTORY)
+    made(disk, b"f", above=directory)
     disk.begin()
     disk.sync_all()
-    changed(disk, {("name", folder, b"f"): None})
+    changed(disk, {("name", directory, b"f"): None})
     changed(disk, {("name", ROOT, b"d"): None})
     assert sorted(map(sorted, map(names, images(disk)))) == [[], [b"d"], [b"d", b"f"]]
 
 
-def test_a_crash_before_the_sync_returned_knows_nothing_of_it() -> None:
+def test_sync_pins_nothing_before_it_returns() -> None:
     disk = log()
     made(disk, b"a")
     before = disk.calls

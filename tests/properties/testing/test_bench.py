@@ -1,4 +1,4 @@
-"""A bench that has borne many trials is as good as a new one, and lets a client come to rest."""
+"""A reused sweep bench behaves like a new one, and runs a client's deferred work."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -27,34 +27,32 @@ from volgraph.testing.sweeps.sweep import EVERYWHERE, LATE_TOO, Drawn, Given
 from volgraph.translators import Afr, Memory
 
 
-def seen(bench: Bench, choices: Drawn | Given, met: list[Fate], late: bool) -> Sequence[Any]:
-    """All that a trial tells."""
+def run_trial(bench: Bench, choices: Drawn | Given, chosen: list[Fate], late: bool) -> Sequence[Any]:
+    """Run a trial, and return everything that it records."""
     fates = LATE_TOO if late else EVERYWHERE
 
     def decide(moment: Moment) -> Fate:
-        met.append(choices.choose(fates.get(moment.phase, (OK,))))
-        return met[-1]
+        chosen.append(choices.choose(fates.get(moment.phase, (OK,))))
+        return chosen[-1]
 
     bench.change(decide)
     bench.read([bench.everyone])
     trial = bench.trial
-    told = [str(trial.error), trial.held, trial.images, trial.marks, str(trial.readings), trial.left_behind]
-    return *told, [str(moment) for moment in trial.moments], bench.early is None
+    recorded = [str(trial.error), trial.held, trial.images, trial.marks, str(trial.readings), trial.left_behind]
+    return *recorded, [str(moment) for moment in trial.moments], bench.early is None
 
 
 @pytest.mark.parametrize("operation", [WRITEV, APPEND, WRITE_AND_LEAVE, CREATE, UNLINK, RENAMES_ELSEWHERE[1]])
 @pytest.mark.parametrize(("replicate", "copies"), [(mirror, 2), (majority, 3), (impatient, 2)])
-def test_a_trial_is_the_same_on_a_used_bench_as_on_a_new_one(
-    replicate: Replicate, copies: int, operation: Operation
-) -> None:
+def test_reused_bench_gives_same_trial_as_new_bench(replicate: Replicate, copies: int, operation: Operation) -> None:
     late = replicate is impatient
     used, drawn = Bench(replicate, operation, copies, any_child), Drawn(seed=3, count=12)
     for _ in drawn.runs():
-        met: list[Fate] = []
-        on_the_used = seen(used, drawn, met, late)
-        on_a_new = seen(Bench(replicate, operation, copies, any_child), Given(met), [], late)
+        chosen: list[Fate] = []
+        on_reused = run_trial(used, drawn, chosen, late)
+        on_new = run_trial(Bench(replicate, operation, copies, any_child), Given(chosen), [], late)
 
-        assert on_the_used == on_a_new
+        assert on_reused == on_new
 
 
 def steps_of(operation: Operation) -> list[str]:
@@ -63,15 +61,15 @@ def steps_of(operation: Operation) -> list[str]:
     return [f"{moment.child} {moment.phase.value}" for moment in bench.trial.moments]
 
 
-def test_what_a_client_has_put_off_is_part_of_the_trial() -> None:
-    answered = steps_of(WRITE_AND_LEAVE)
-    rested = steps_of(WRITE_AND_REST)
+def test_trial_includes_deferred_post_op_and_unlock() -> None:
+    until_reply = steps_of(WRITE_AND_LEAVE)
+    until_idle = steps_of(WRITE_AND_REST)
 
-    assert rested[: len(answered)] == answered
-    assert rested[len(answered) :] == ["a fsync", "b fsync", "a post-op", "b post-op", "a unlock", "b unlock"]
+    assert until_idle[: len(until_reply)] == until_reply
+    assert until_idle[len(until_reply) :] == ["a fsync", "b fsync", "a post-op", "b post-op", "a unlock", "b unlock"]
 
 
-def test_fates_are_met_after_the_answer_too() -> None:
+def test_faults_are_injected_after_change_is_acknowledged() -> None:
     bench = Bench(mirror, WRITE_AND_REST, 2, any_child)
     bench.change(lambda moment: REQUEST_LOST if moment.phase is Phase.FSYNC and moment.child == "a" else OK)
 
@@ -80,7 +78,7 @@ def test_fates_are_met_after_the_answer_too() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "done"), [(4.0, False), (6.0, True)])
-def test_a_graph_at_rest_does_what_was_put_off_when_its_time_has_come(seconds: float, done: bool) -> None:
+def test_idle_graph_runs_post_op_only_after_its_delay(seconds: float, done: bool) -> None:
     bricks = [Memory("a"), Memory("b")]
     with opened_by_hand(Afr("mirror", bricks, self_heal_daemon=False, post_op_delay=5.0)) as graph:
         fd: Fd = by_hand(a_file(graph.top))

@@ -31,7 +31,7 @@ def failure(*args, **kwargs):
 
 @pytest.mark.parametrize(("examples", "seed"), [(1, 0), *(soak(4, seed) for seed in range(4))])
 @pytest.mark.parametrize("cls", CORRECT)
-def test_correct_plugin_passes(cls, examples, seed, tmp_path):
+def test_correct_plugin_passes_translator_check(cls, examples, seed, tmp_path):
     stats = check_translator(**arguments(cls, tmp_path), examples=examples, seed=seed)
 
     assert stats.left_out.keys() == LEFT_OUT.get(cls, set())
@@ -66,7 +66,7 @@ def test_misbehaving_stack_fails_unless_it_is_declared(stage):
 
 
 @pytest.mark.parametrize("capability", [Capability.JOURNAL, Capability.LOCKS])
-def test_translator_without_a_capability_of_replicas_is_not_tested_as_one(capability):
+def test_replica_stage_is_skipped_without_required_capability(capability):
     class Limited(Translator):
         loses = frozenset({capability})
 
@@ -141,7 +141,7 @@ def test_own_entry_in_the_root_can_be_ignored(case):
         ({"replay": "nonsense"}, "nonsense"),
     ],
 )
-def test_bad_argument_is_refused(given, message):
+def test_translator_check_rejects_invalid_arguments(given, message):
     with pytest.raises((TypeError, ValueError), match=message):
         check_translator(**{"factory": over(Compressor), **given})
 

@@ -20,25 +20,25 @@ from volgraph.translators.common.missed_changes import object_of
 # --- one convention ---------------------------------------------------------------------------------------------------
 
 
-class Garbles(Translator):
+class ReversesReads(Translator):
     async def readv(self, *args):
         reply = await self.child.readv(*args)
         return reply.with_data(bytes(reply.data)[::-1])
 
 
 def over_brick(child):
-    return Garbles("garbles", [child])
+    return ReversesReads("garbles", [child])
 
 
 def over_mirror(bricks):
-    return Garbles("garbles", [Afr("mirror", bricks)])
+    return ReversesReads("garbles", [Afr("mirror", bricks)])
 
 
 def unsynced(directory):
     (directory / "file").write_text("text")
 
 
-def is_there(directory, promised):
+def check_file(directory, promised):
     assert not promised or (directory / "file").read_text() == "text"
 
 
@@ -49,8 +49,8 @@ FAILING = {
     "check_faults": (over_mirror,),
     "check_heal_faults": (over_mirror,),
     "check_consistency": (over_mirror,),
-    "check_simulation": (node(Garbles, afr("mirror", brick("a"), brick("b"))),),
-    "check_crash_safety": (unsynced, is_there),
+    "check_simulation": (node(ReversesReads, afr("mirror", brick("a"), brick("b"))),),
+    "check_crash_safety": (unsynced, check_file),
 }
 
 
@@ -60,7 +60,7 @@ def test_every_check_takes_examples_seed_and_replay(name):
 
 
 @pytest.mark.parametrize("name", FAILING)
-def test_a_failure_is_raised_and_replays(name, monkeypatch):
+def test_every_check_raises_replayable_picklable_failure(name, monkeypatch):
     monkeypatch.setattr("volgraph.testing.simulation.simulate.shrink", lambda history: history)
     check, arguments = getattr(testing, name), FAILING[name]
     with pytest.raises(CheckFailed) as found:
@@ -73,7 +73,7 @@ def test_a_failure_is_raised_and_replays(name, monkeypatch):
 
 
 @pytest.mark.parametrize("name", FAILING)
-def test_bad_arguments_are_refused(name):
+def test_every_check_rejects_invalid_arguments(name):
     check, arguments = getattr(testing, name), FAILING[name]
     with pytest.raises(ValueError, match="examples=0"):
         check(*arguments, examples=0)
@@ -94,14 +94,14 @@ def test_sweep_accepts_factory_and_reports_ids():
 # --- selecting contracts ----------------------------------------------------------------------------------------------
 
 
-def test_a_stack_that_contains_a_mirror_conforms():
+def test_stack_containing_mirror_passes_conformance_suite():
     result = testing.check_conformance(lambda child: Afr("mirror", [Memory("other"), child]), examples=1)
 
     assert result.contracts > 100
     assert "open_fds_are_counted" in result.inapplicable
 
 
-def test_a_misspelt_declaration_is_refused():
+def test_misspelt_contract_declaration_is_refused_with_suggestion():
     class Declares(Translator):
         changed_contracts: ClassVar = {"what_is_writen_is_read": "a typo"}
 
@@ -113,7 +113,7 @@ def test_a_misspelt_declaration_is_refused():
 
 
 @attrs.define(eq=False)
-class Volatile(Translator):
+class VolatileJournal(Translator):
     """Returns only the journals of objects that were blamed since it started."""
 
     blamed: bool = attrs.field(init=False, default=False)
@@ -138,7 +138,7 @@ class DropsWithDirectory(Translator):
         return await self.child.getxattr(call, loc, name)
 
 
-class Silent(Translator):
+class DropsChildDown(Translator):
     def notify(self, event):
         if not isinstance(event, ChildDown):
             super().notify(event)
@@ -158,15 +158,15 @@ def mapping(fop, old, new):
     ("leg", "contract"),
     [
         (Forgetful, "xattrop_journals_the_entries_of_a_directory"),
-        (Volatile, "the_journal_and_the_counters_survive_a_restart"),
+        (VolatileJournal, "the_journal_and_the_counters_survive_a_restart"),
         (DropsWithDirectory, "the_journal_outlives_its_directory"),
         (mapping("readv", errno.EBADMSG, errno.EIO), "damage_is_reported_as_ebadmsg_or_euclean"),
         (mapping("lookup", errno.ENOTCONN, errno.ENOENT), "an_unreachable_brick_is_enotconn"),
         (mapping("writev", errno.ENOTCONN, errno.EIO), "a_lost_reply_is_an_unknown_outcome"),
-        (Silent, "the_loss_and_the_return_of_the_bricks_are_announced"),
+        (DropsChildDown, "the_loss_and_the_return_of_the_bricks_are_announced"),
     ],
 )
-def test_a_leg_that_breaks_a_requirement_is_rejected(leg, contract, monkeypatch):
+def test_leg_that_breaks_replica_requirement_fails_its_contract(leg, contract, monkeypatch):
     monkeypatch.setattr("volgraph.testing.conformance.harness.EVENT_SECONDS", 0.01)
     with pytest.raises(CheckFailed) as caught:
         testing.check_conformance(lambda child: leg("leg", [child]), only=journal.contracts + errnos.contracts)
@@ -174,12 +174,12 @@ def test_a_leg_that_breaks_a_requirement_is_rejected(leg, contract, monkeypatch)
     assert caught.value.replay.split(",")[0] == contract
 
 
-def test_the_released_check_rejects_a_leg_without_the_journal_also_inside_a_mirror():
+def test_conformance_check_rejects_journal_losing_leg_inside_mirror():
     with pytest.raises(AssertionError, match="every_leg_of_a_mirror_keeps_the_journal"):
         testing.check(lambda child: Afr("mirror", [Memory("a"), Forgetful("leg", [child])]), only=journal.contracts)
 
 
-def test_a_leg_may_declare_that_it_loses_the_journal():
+def test_declared_journal_loss_skips_journal_contracts():
     class Declared(Forgetful):
         loses = frozenset({Capability.JOURNAL})
 
@@ -188,15 +188,15 @@ def test_a_leg_may_declare_that_it_loses_the_journal():
     assert "the_journal_outlives_its_directory" in result.inapplicable
 
 
-def test_a_leg_that_stores_other_sizes_is_safe_in_a_mirror():
+def test_leg_that_changes_file_sizes_is_safe_in_mirror():
     result = testing.check_in_mirror(lambda child: Header("header", [child]), examples=1)
 
     assert result.scenarios == 13
     assert result.outages >= result.scenarios
 
 
-@pytest.mark.parametrize("leg", [Forgetful, Volatile, DropsWithDirectory])
-def test_a_leg_that_loses_the_journal_fails_in_a_mirror(leg):
+@pytest.mark.parametrize("leg", [Forgetful, VolatileJournal, DropsWithDirectory])
+def test_leg_that_loses_journal_fails_mirror_check(leg):
     with pytest.raises(CheckFailed) as caught:
         testing.check_in_mirror(lambda child: leg("leg", [child]), positions=["leg"], examples=1)
 
@@ -205,7 +205,7 @@ def test_a_leg_that_loses_the_journal_fails_in_a_mirror(leg):
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_removed_file_is_not_seen_while_the_heal_deletes_it(seed):
+def test_removed_file_stays_invisible_while_heal_deletes_it(seed):
     """A pool takes many steps to reply, so the heal can overtake a lookup or a listing."""
     testing.check_in_mirror(
         brick=lambda: Unify("pool", [Memory("x"), Memory("y")], namespace=Memory("names")),

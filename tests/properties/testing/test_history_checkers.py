@@ -9,8 +9,10 @@ from volgraph.testing.simulation.plan import Do, Fault, Go
 
 
 def random_history(seed: int, honest: bool) -> History:
-    """Two clients on one block of a mirror whose first disk loses its power, more than once: what was not synced may be
-    gone. One that is not `honest` now and then answers with any value it ever had."""
+    """Return a history of two clients on one block of a mirror whose first disk loses power and unsynced data.
+
+    Unless it is `honest`, some reads return an arbitrary earlier value.
+    """
     rng = random.Random(seed)
     losses = sorted(rng.uniform(5, 40) for _ in range(rng.randint(1, 2)))
     events: list[Event] = []
@@ -35,23 +37,23 @@ def random_history(seed: int, honest: bool) -> History:
             did(do, now, now + rng.choice((1.0, 1.5)), None if do is Do.SYNC else value, client=f"{number % 2}")
         )
     rng = random.Random(seed)
-    whens = sorted(rng.uniform(5, 40) for _ in range(rng.randint(1, 2)))
-    faults = [Fault(when, Go.KILL, "a", keep="subset") for when in whens]
+    loss_times = sorted(rng.uniform(5, 40) for _ in range(rng.randint(1, 2)))
+    faults = [Fault(when, Go.KILL, "a", keep="subset") for when in loss_times]
     return History(seed, "asyncio", MIRROR, [], faults, events)
 
 
-def test_both_checkers_agree_on_random_histories_with_losses_of_power() -> None:
-    """And neither calls a history wrong because of writes that a loss of power may undo."""
+def test_linearizability_checkers_agree_on_histories_with_power_loss() -> None:
+    """Neither may reject a history because of writes that a power loss can undo."""
     verdicts: list[bool] = []
     parts = 0
     for seed in range(1500):
         for honest in (True, False):
             history = random_history(seed, honest)
             for _, operations in registers(history):
-                right = zones(operations) == ""
-                assert search(operations) == right
-                assert right or not honest, history
-                verdicts.append(right)
+                is_valid = zones(operations) == ""
+                assert search(operations) == is_valid
+                assert is_valid or not honest, history
+                verdicts.append(is_valid)
                 parts += 1
 
     assert parts > 4000  # a third of the blocks have several parts

@@ -43,25 +43,25 @@ RELEASED = {
 
 
 @pytest.mark.parametrize("run", ENTRY_POINTS.values(), ids=ENTRY_POINTS)
-def test_a_translator_that_corrupts_one_letter_fails_with_a_short_report(run: Callable) -> None:
+def test_checks_report_corruption_of_one_byte_value_briefly(run: Callable) -> None:
     with pytest.raises(testing.CheckFailed) as caught:
         run(translating(bytes.maketrans(b"q", b"Q")))
     assert max(map(len, caught.value.report.splitlines())) < 300
 
 
 @pytest.mark.parametrize("run", RELEASED.values(), ids=RELEASED)
-def test_the_released_names_accept_upper_casing_and_reject_other_corruption(run: Callable) -> None:
+def test_released_checks_accept_upper_casing_but_no_other_corruption(run: Callable) -> None:
     run(translating(bytes(range(256)).upper()))
     with pytest.raises(AssertionError) as caught:
         run(translating(bytes.maketrans(b"\r", b"\n")))
     assert max(map(len, str(caught.value).splitlines())) < 300
 
 
-def test_a_payload_has_every_byte_value() -> None:
+def test_payload_contains_every_byte_value() -> None:
     assert set(testing.payload(256)) == set(testing.payload(257, 77)) == set(range(256))
 
 
 @pytest.mark.parametrize("value", [b"", b"abc", testing.payload(5000, 64), testing.payload(256) + b"tail"], ids=len)
-def test_the_shorthand_in_reports_evaluates_to_the_bytes(value: bytes) -> None:
+def test_payload_shorthand_evaluates_to_original_bytes(value: bytes) -> None:
     assert len(as_source(value)) < 30
     assert eval(as_source(value), {"payload": testing.payload}) == value

@@ -1,4 +1,4 @@
-"""The sweep finds what is wrong with a replicator and says how to see it again; with a right one it finds nothing."""
+"""A fault sweep passes a correct replicator, and reports a replayable violation for a broken one."""
 
 import asyncio
 import errno
@@ -37,12 +37,12 @@ def toy(fault: str = "") -> Replicate:
     return replicate
 
 
-def swept(copies: int = 2, faults_max: int | None = None) -> SweepReport:
+def sweep_toy(copies: int = 2, faults_max: int | None = None) -> SweepReport:
     return sweep(toy(), WRITEV, copies, quorum=Majority(copies), invariants=NO_HEAL, faults_max=faults_max)
 
 
-def test_every_schedule_of_a_right_replicator_of_two_passes() -> None:
-    report = swept()
+def test_correct_two_way_replicator_passes_every_schedule() -> None:
+    report = sweep_toy()
 
     assert not report.violations, report
     assert report.schedules > 1000
@@ -50,8 +50,8 @@ def test_every_schedule_of_a_right_replicator_of_two_passes() -> None:
     assert report.refused > 50
 
 
-def test_a_right_replicator_of_three_passes_with_up_to_two_faults() -> None:
-    report = swept(copies=3, faults_max=2)
+def test_correct_three_way_replicator_passes_with_two_faults() -> None:
+    report = sweep_toy(copies=3, faults_max=2)
 
     assert not report.violations, report
     assert report.schedules > 500
@@ -68,15 +68,15 @@ def test_a_right_replicator_of_three_passes_with_up_to_two_faults() -> None:
         ("slander", "acked-writes-kept"),
     ],
 )
-def test_a_broken_replicator_is_found_by_the_invariant_it_breaks(fault: str, invariant: str) -> None:
+def test_broken_replicator_violates_expected_invariant(fault: str, invariant: str) -> None:
     of_three = {"quorum": Majority(3), "faults_max": 2}
     report = sweep(toy(fault), WRITEV, 3, **of_three, invariants=[invariant], stop_at_first=True)
 
     assert report.broken.get(invariant, 0) > 0, report
 
 
-def test_an_ack_without_post_op_quorum_shows_as_a_stale_read_too() -> None:
-    """Three faults, all needed: the op is lost at one child, and post-op at the only other ones that could tell."""
+def test_ack_without_post_op_quorum_causes_stale_read() -> None:
+    """The op is lost on one child, and the post-op on the only others that could blame it."""
     report = sweep(
         toy("F01"), WRITEV, 3, quorum=Majority(3), invariants=["no-stale-reads"], faults_max=3, stop_at_first=True
     )
@@ -85,7 +85,7 @@ def test_an_ack_without_post_op_quorum_shows_as_a_stale_read_too() -> None:
     assert report.violations[0].faults >= 2
 
 
-def test_a_violation_can_be_replayed_by_its_fates() -> None:
+def test_violation_replays_from_its_fates() -> None:
     found = sweep(toy("F10"), WRITEV, 2, quorum=Majority(2), invariants=["sound-blame"], stop_at_first=True).violations[
         0
     ]
@@ -95,7 +95,7 @@ def test_a_violation_can_be_replayed_by_its_fates() -> None:
     assert again.violations == [found]
 
 
-def test_each_violation_is_replayed_by_the_call_that_it_prints() -> None:
+def test_violation_replays_from_printed_call() -> None:
     how = {"quorum": Majority(2), "invariants": ["I05"]}
     found = testing.sweep(toy("F10"), WRITEV, 2, faults_max=1, **how).violations
 
@@ -109,14 +109,14 @@ def test_each_violation_is_replayed_by_the_call_that_it_prints() -> None:
         assert each.invariant == "I05"
 
 
-def test_each_kind_of_fate_is_printed_as_python_that_makes_it() -> None:
+def test_fate_repr_evaluates_to_same_fate() -> None:
     fates = [OK, LATE, REPLY_LATE, REQUEST_LOST, REPLY_LOST, failing(errno.ENOSPC), failing_late(errno.EIO), short(3)]
     names = {name: getattr(injection, name) for name in dir(injection)}
 
     assert eval(repr(fates), names) == fates
 
 
-def test_an_afr_is_swept_as_one_writes_it() -> None:
+def test_default_afr_passes_single_fault_sweep() -> None:
     report = sweep(lambda copies: Afr("mirror", copies), faults_max=1)
 
     assert report.schedules > 30
@@ -126,15 +126,15 @@ def test_an_afr_is_swept_as_one_writes_it() -> None:
 class Cipher(Translator):
     key = 1
 
-    def turned(self, data):
+    def xor(self, data):
         return bytes(byte ^ self.key for byte in bytes(data))
 
     async def writev(self, call, fd, data, offset, flags=0):
-        return await self.child.writev(call, fd, self.turned(data), offset, flags)
+        return await self.child.writev(call, fd, self.xor(data), offset, flags)
 
     async def readv(self, call, fd, size, offset, flags=0):
         reply = await self.child.readv(call, fd, size, offset, flags)
-        return reply.with_data(self.turned(reply.data))
+        return reply.with_data(self.xor(reply.data))
 
 
 class OtherCipher(Cipher):
@@ -142,13 +142,13 @@ class OtherCipher(Cipher):
 
 
 @pytest.mark.parametrize(("search", "faults"), [(sweep, 1), (testing.sweep_heal, 0)])
-def test_a_cipher_is_not_accused_for_the_bytes_that_it_stores(search, faults: int) -> None:
+def test_sweep_accepts_cipher_above_mirror(search, faults: int) -> None:
     report = search(lambda copies: Cipher("cipher", [Afr("mirror", copies)]), faults_max=faults)
 
     assert not report.violations, report
 
 
-def test_a_fault_below_a_cipher_is_found_all_the_same() -> None:
+def test_sweep_detects_bug_below_cipher() -> None:
     def below_a_cipher(fault: str) -> SweepReport:
         how = {"quorum": Majority(2), "invariants": ["acked-writes-kept", "sound-blame"], "faults_max": 1}
         return sweep(lambda copies: Cipher("cipher", [toy(fault)(copies)]), **how)
@@ -158,12 +158,12 @@ def test_a_fault_below_a_cipher_is_found_all_the_same() -> None:
 
 
 @pytest.mark.parametrize("first", [OtherCipher, Translator])
-def test_disks_that_hold_the_same_contents_differently_are_for_hunt(first) -> None:
+def test_sweep_refuses_replicas_with_different_encodings(first) -> None:
     with pytest.raises(ValueError, match=r"use check_in_mirror"):
         sweep(lambda copies: Afr("mirror", [first("one", copies[:1]), Cipher("two", copies[1:])]), faults_max=0)
 
 
-def test_drawn_schedules_follow_the_seed() -> None:
+def test_random_schedules_are_determined_by_seed() -> None:
     reports = [
         sweep(toy(), WRITEV, 3, quorum=Majority(3), invariants=["quorum-in-every-phase"], drawn=50, seed=seed)
         for seed in (1, 1, 2)
@@ -174,13 +174,13 @@ def test_drawn_schedules_follow_the_seed() -> None:
     assert 40 <= reports[0].schedules <= 50
 
 
-def test_drawn_schedules_that_are_the_same_count_once() -> None:
+def test_duplicate_random_schedules_count_once() -> None:
     fates = {Phase.OP: (OK, failing(28))}
 
     assert sweep(toy(), WRITEV, 2, quorum=Majority(2), invariants=NO_HEAL, fates=fates, drawn=200).schedules == 4
 
 
-def test_the_parts_of_a_sweep_are_the_whole() -> None:
+def test_sweep_parts_add_up_to_whole_sweep() -> None:
     whole = sweep(toy(), WRITEV, 2, quorum=Majority(2), invariants=NO_HEAL, faults_max=2)
     parts = [
         sweep(toy(), WRITEV, 2, quorum=Majority(2), invariants=NO_HEAL, faults_max=2, part=(number, 3))
@@ -192,13 +192,13 @@ def test_the_parts_of_a_sweep_are_the_whole() -> None:
     assert all(part.schedules > whole.schedules / 5 for part in parts)
 
 
-def test_only_the_phases_named_have_fates() -> None:
+def test_faults_are_injected_only_in_named_phases() -> None:
     report = sweep(toy(), WRITEV, 2, quorum=Majority(2), invariants=NO_HEAL, fates={Phase.OP: (OK, failing(28))})
 
     assert report.schedules == 4
 
 
-def test_every_makes_each_run_of_choices_once() -> None:
+def test_exhaustive_chooser_yields_each_sequence_once() -> None:
     every, runs = Every(), []
     for _ in every.runs():
         first = every.choose("abc")
@@ -207,7 +207,7 @@ def test_every_makes_each_run_of_choices_once() -> None:
     assert runs == ["ax", "ay", "b", "cx", "cy"]
 
 
-def test_every_keeps_to_the_bound_on_faults() -> None:
+def test_exhaustive_chooser_respects_fault_limit() -> None:
     every, runs = Every(faults_max=1), []
     for _ in every.runs():
         runs.append("".join(every.choose("ab") for _ in range(3)))
@@ -215,7 +215,7 @@ def test_every_keeps_to_the_bound_on_faults() -> None:
     assert sorted(runs) == ["aaa", "aab", "aba", "baa"]
 
 
-def test_drawn_keeps_to_the_bound_on_faults() -> None:
+def test_random_chooser_respects_fault_limit() -> None:
     drawn, faults = Drawn(1, 300, faults_max=2), []
     for _ in drawn.runs():
         faults.append("".join(drawn.choose("ab") for _ in range(30)).count("b"))
@@ -223,7 +223,7 @@ def test_drawn_keeps_to_the_bound_on_faults() -> None:
     assert set(faults) == {0, 1, 2}
 
 
-def test_drawn_and_given_choices_are_what_they_say() -> None:
+def test_random_chooser_varies_and_given_chooser_replays_fates() -> None:
     drawn = Drawn(1, 20)
     given = Given([REQUEST_LOST])
 
@@ -233,7 +233,7 @@ def test_drawn_and_given_choices_are_what_they_say() -> None:
         Given([REQUEST_LOST]).choose([OK])
 
 
-def test_a_translator_that_needs_an_event_loop_is_told_where_to_go():
+def test_sweep_hints_at_consistency_check_when_loop_is_needed():
     class Waits(Translator):
         async def relay(self, fop, *args):
             async with asyncio.timeout(1):

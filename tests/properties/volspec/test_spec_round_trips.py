@@ -1,4 +1,4 @@
-"""Properties: what is printed reads back equal, and no text gives anything but a Spec or located errors."""
+"""A printed spec parses back equal, and any input yields either a Spec or errors with positions."""
 
 from collections.abc import Mapping, Sequence
 
@@ -10,7 +10,7 @@ from volgraph.volspec import Spec, SpecError, build, parse, parse_yaml
 
 Values = tuple[str, str, Mapping[str, str], Sequence[str]]
 
-# Pieces on which a printer or a lexer might slip.
+# Fragments that are likely to trip a printer or a lexer.
 PIECES = [
     *("volume", "type", "option", "subvolumes", "subvolumeS", "end-volume", "volumes:", "<<", "~", "on", "12", "0x1f"),
     *(
@@ -38,9 +38,9 @@ PIECES = [
     *("*", "!", "|", ">", "%", "@", "?", "=", "...", "---", "\x0b", "\x0c", "\x1b", "\x7f", "\x85", "\xa0", "\xad"),
     *("\u2028", "\u2029", "\ufeff", "\ufffe", "\U0001f600", "é", "e\u0301", "\udcff", "\udcc3", "\udca9", "\udc80"),
 ]
-NO_WORD_HOLDS = "\0\r\n"
+FORBIDDEN_CHARACTERS = "\0\r\n"
 words = st.one_of(
-    st.text(st.characters(exclude_characters=NO_WORD_HOLDS, exclude_categories=["Cs"]), max_size=8),
+    st.text(st.characters(exclude_characters=FORBIDDEN_CHARACTERS, exclude_categories=["Cs"]), max_size=8),
     st.lists(st.sampled_from(PIECES), max_size=5).map("".join),
     st.text("abc", min_size=1, max_size=2),
 )
@@ -71,7 +71,7 @@ def test_any_graph_prints_and_parses_back_equal(values: list[Values]) -> None:
 
 
 @given(graphs())
-def test_any_graph_survives_being_written_to_a_file_as_bytes(values: list[Values]) -> None:
+def test_any_graph_round_trips_through_bytes(values: list[Values]) -> None:
     spec = build(values)
 
     assert parse(_as_bytes(spec.to_vol())) == spec
@@ -79,7 +79,7 @@ def test_any_graph_survives_being_written_to_a_file_as_bytes(values: list[Values
 
 
 @given(graphs())
-def test_printing_what_was_parsed_gives_the_same_text(values: list[Values]) -> None:
+def test_reprinting_parsed_spec_gives_same_text(values: list[Values]) -> None:
     spec = build(values)
 
     assert parse(spec.to_vol()).to_vol() == spec.to_vol()
@@ -88,21 +88,21 @@ def test_printing_what_was_parsed_gives_the_same_text(values: list[Values]) -> N
 
 
 @given(graphs())
-def test_the_dialect_1_3_reads_every_modern_volfile_as_the_modern_one_does(values: list[Values]) -> None:
+def test_legacy_dialect_parses_modern_volfiles_identically(values: list[Values]) -> None:
     text = build(values).to_vol()
 
     assert parse(text, dialect="1.3") == parse(text)
 
 
 @pytest.mark.parametrize("length", [1_000, 1_024, 100_000, 1 << 20])
-def test_long_words_print_and_parse_back_too(length: int) -> None:
+def test_long_words_round_trip(length: int) -> None:
     spec = build([("a" * length, "t", {"k" * length: "v " * (length // 2)}, []), ("é" * 500, "t", {}, ["a" * length])])
 
     assert parse(spec.to_vol()) == spec
     assert parse_yaml(spec.to_yaml()) == spec
 
 
-# --- anything at all
+# --- arbitrary input --------------------------------------------------------------------------------------------------
 
 SPEC = b"""\
 # comment `x`
@@ -136,8 +136,10 @@ def mutated(draw: st.DrawFn, text: bytes) -> bytes:
     for _ in range(draw(st.integers(1, 4))):
         start = draw(st.integers(0, len(text)))
         end = draw(st.integers(start, min(len(text), start + 30)))
-        put_in = draw(st.one_of(st.just(b""), st.sampled_from(TOKENS), st.binary(max_size=3), st.just(text[end:][:40])))
-        text = text[:start] + put_in + text[end:]
+        inserted = draw(
+            st.one_of(st.just(b""), st.sampled_from(TOKENS), st.binary(max_size=3), st.just(text[end:][:40]))
+        )
+        text = text[:start] + inserted + text[end:]
     return text
 
 
@@ -191,7 +193,7 @@ def test_any_text_gives_a_spec_or_located_errors(text: str) -> None:
         spec_or_located_errors(text, format)
 
 
-def test_the_printed_forms_are_readable() -> None:
+def test_spec_prints_expected_volfile_and_yaml_text() -> None:
     spec = build(
         [
             ("a", "storage/posix", {"directory": "/srv/my files", "size": "64MB", "x": "${y}"}, []),

@@ -1,4 +1,4 @@
-"""Large specs: work grows in step with size, nothing recurses, and what is too large is refused."""
+"""Large specs: the work is linear in the size, nothing recurses, and oversized input is refused."""
 
 import gc
 import sys
@@ -17,7 +17,7 @@ MANY = 20_000
 
 
 def chain(count: int) -> str:
-    """A volfile in which each volume stands on the one before."""
+    """A volfile in which each volume is the parent of the previous one."""
     volumes = ["volume v0\n  type storage/posix\n  option directory /srv/a\nend-volume\n"]
     volumes += [
         f"volume v{i}\n  type features/locks\n  option k v{i}\n  subvolumes v{i - 1}\nend-volume\n"
@@ -27,14 +27,14 @@ def chain(count: int) -> str:
 
 
 def wide(count: int) -> str:
-    """A volfile in which one volume stands on all others."""
+    """A volfile in which one volume is the parent of all others."""
     volumes = [f"volume v{i}\n  type storage/memory\nend-volume\n" for i in range(count - 1)]
     names = " ".join(f"v{i}" for i in range(count - 1))
     return "\n".join([*volumes, f"volume top\n  type cluster/afr\n  subvolumes {names}\nend-volume\n"])
 
 
 def undefined(count: int) -> str:
-    """A volfile in which every child is unknown, but like a known one."""
+    """A volfile in which every child is undefined, but close to a defined name."""
     return "".join(f"volume v{i}\n type t\n subvolumes v{i}x\nend-volume\n" for i in range(count))
 
 
@@ -55,7 +55,7 @@ def read(text: str) -> None:
 
 @contextmanager
 def counting_calls() -> Iterator[list[int]]:
-    """Counts every call, of Python and of C, while it lasts."""
+    """Count all Python and C calls in the block."""
     calls = [0]
 
     def count(frame: FrameType, event: str, argument: object) -> None:
@@ -70,7 +70,7 @@ def counting_calls() -> Iterator[list[int]]:
 
 
 @pytest.mark.parametrize("make", [chain, wide])
-def test_ten_times_the_volumes_take_ten_times_the_calls(make: Callable[[int], str]) -> None:
+def test_parse_and_print_call_count_is_linear_in_volumes(make: Callable[[int], str]) -> None:
     counts = []
     for count in (200, 2000):
         text = make(count)
@@ -85,7 +85,7 @@ def test_ten_times_the_volumes_take_ten_times_the_calls(make: Callable[[int], st
 
 @pytest.fixture(autouse=True)
 def no_garbage_collection() -> Iterator[None]:
-    """Its passes over hundreds of thousands of words would be measured too."""
+    """Keep the collector's passes over hundreds of thousands of words out of the measurements."""
     gc.collect()
     gc.disable()
     yield
@@ -99,17 +99,19 @@ def seconds(text: str) -> float:
     return time.process_time() - start
 
 
-def keeps_step(large: str, small: str, times: float, more: float) -> bool:
-    """Does `large` take at most so many times as long as `small`, and so many seconds more? Other programs slow some
-    runs down: one good run of three is enough."""
-    return any(seconds(large) < times * seconds(small) + more for _ in range(3))
+def scales_within(large: str, small: str, factor: float, slack: float) -> bool:
+    """Return whether `large` takes at most `factor` times as long as `small`, plus `slack` seconds.
+
+    Other processes slow some runs down, so one good run of three is enough.
+    """
+    return any(seconds(large) < factor * seconds(small) + slack for _ in range(3))
 
 
 @pytest.mark.parametrize("make", [chain, wide, undefined, reversed_chain, garbage])
-def test_ten_times_the_volumes_take_far_less_than_a_hundred_times_the_time(make: Callable[[int], str]) -> None:
+def test_parse_time_is_subquadratic_in_volumes(make: Callable[[int], str]) -> None:
     small, large = make(1_000), make(10_000)
 
-    assert keeps_step(large, small, 35, 0.2)
+    assert scales_within(large, small, 35, 0.2)
 
 
 @pytest.mark.parametrize(
@@ -130,15 +132,15 @@ def test_ten_times_the_volumes_take_far_less_than_a_hundred_times_the_time(make:
     ],
     ids=range(12),
 )
-def test_a_hostile_text_is_refused_in_time_in_step_with_its_size(text: str) -> None:
-    assert keeps_step(text, text[: len(text) // 2], 4, 0.5)
+def test_parse_time_of_hostile_input_scales_with_size(text: str) -> None:
+    assert scales_within(text, text[: len(text) // 2], 4, 0.5)
 
 
 @pytest.mark.parametrize("make", [chain, wide])
-def test_twenty_thousand_volumes_are_read_and_printed_without_recursion(make: Callable[[int], str]) -> None:
+def test_huge_spec_round_trips_without_recursion(make: Callable[[int], str]) -> None:
     text = make(MANY)
     limit = sys.getrecursionlimit()
-    sys.setrecursionlimit(len_of_stack() + 60)
+    sys.setrecursionlimit(stack_depth() + 60)
     try:
         spec = parse(text)
         again = parse(spec.to_vol())
@@ -149,7 +151,7 @@ def test_twenty_thousand_volumes_are_read_and_printed_without_recursion(make: Ca
     assert again == spec
 
 
-def test_as_many_volumes_as_pyyaml_allows_are_read_from_yaml() -> None:
+def test_yaml_parser_handles_thousands_of_volumes() -> None:
     count = MANY if hasattr(yaml, "CSafeLoader") else 2_000
     text = "volumes:\n  v0: {type: storage/posix}\n"
     text += "".join(f"  v{i}: {{type: debug/trace, subvolumes: [v{i - 1}]}}\n" for i in range(1, count))
@@ -159,7 +161,7 @@ def test_as_many_volumes_as_pyyaml_allows_are_read_from_yaml() -> None:
     assert (len(spec.volumes), spec.top) == (count, f"v{count - 1}")
 
 
-def len_of_stack() -> int:
+def stack_depth() -> int:
     frame: FrameType | None = sys._getframe()
     depth = 0
     while frame is not None:
@@ -167,7 +169,7 @@ def len_of_stack() -> int:
     return depth
 
 
-def test_a_line_of_a_megabyte_is_read_and_its_error_shown_in_short() -> None:
+def test_error_in_megabyte_line_is_rendered_briefly() -> None:
     text = "volume a type t option k " + "x" * 500_000 + " " + "y" * 500_000 + " option l m end-volume"
 
     with pytest.raises(SpecError) as caught:
@@ -178,7 +180,7 @@ def test_a_line_of_a_megabyte_is_read_and_its_error_shown_in_short() -> None:
     assert len(problem.render()) < 1_000
 
 
-def test_a_file_that_is_too_large_is_refused_before_it_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_spec_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "large.vol"
     with path.open("wb") as file:
         file.truncate((64 << 20) + 1)

@@ -1,0 +1,51 @@
+"""A mirror whose children go offline one at a time behaves like a dict of files, and its replicas converge.
+
+A returning replica is active before it is healed, and may flap many times in between.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import anyio
+from hypothesis import given, note
+from hypothesis import strategies as st
+
+from tests.support.models.files import (
+    Step,
+    changes,
+    play,
+    three,
+    tree,
+    two,
+)
+
+NAMES = ("a", "b", "d", "d/a", "d/b", "d/e", "d/e/a")
+
+
+steps = st.one_of(
+    *changes(NAMES),
+    st.tuples(st.just("away"), st.integers(0, 3)),
+    st.tuples(st.just("back")),
+    st.tuples(st.just("heal")),
+)
+
+
+def check(stack: Any, history: list[Step]) -> None:
+    note(f"{history}")
+    anyio.run(play, stack, history)
+
+
+@given(st.lists(steps, max_size=25))
+def test_two_replicas_match_model_during_outages(history: list[Step]) -> None:
+    check(two, history)
+
+
+@given(st.lists(steps, max_size=25))
+def test_three_replicas_match_model_during_outages(history: list[Step]) -> None:
+    check(three, history)
+
+
+@given(st.lists(steps, max_size=25))
+def test_nested_mirrors_match_model_during_outages(history: list[Step]) -> None:
+    check(tree, history)
