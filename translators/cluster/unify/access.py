@@ -16,6 +16,7 @@ from operator import and_
 import attrs
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Loc, LookedUp, NewAttributes, Translator, children_first
+from volgraph.graph.helpers import copy_attributes
 from volgraph.graph.logs import get_logger
 from volgraph.translators.cluster.access import PUBLIC, Access
 from volgraph.translators.storage.permissions import ACCESS, DEFAULT
@@ -67,11 +68,12 @@ async def set_access(members: Members, node: Translator, gfid: Gfid, wanted: Acc
             mode &= ~(0 if reply.iatt.is_dir else SET_ID)
             with suppress(PermissionError):
                 await node.setattr(call, loc, NewAttributes(gid=wanted.gid))
-    for key, before, value in ((DEFAULT, old.default_acl, wanted.default_acl), (ACCESS, old.acl, wanted.acl)):
-        if value != before:
-            await (node.setxattr(call, loc, {key: value}) if value else node.removexattr(call, loc, key))
-    if not reply.iatt.is_symlink and (mode != old.mode or mode & SET_ID or wanted.acl != old.acl):
-        await node.setattr(call, loc, NewAttributes(mode=mode))
+    needs_mode = not reply.iatt.is_symlink and (mode != old.mode or mode & SET_ID or wanted.acl != old.acl)
+    await copy_attributes(node, call, loc, NewAttributes(mode if needs_mode else None), _acls(wanted), _acls(old))
+
+
+def _acls(access: Access) -> dict[str, bytes]:
+    return {key: value for key, value in ((DEFAULT, access.default_acl), (ACCESS, access.acl)) if value}
 
 
 async def copy_access(members: Members, source: Translator, target: Translator, gfid: Gfid) -> None:

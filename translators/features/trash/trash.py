@@ -42,6 +42,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph.admin import members_of
+from volgraph.graph.helpers import copy_attributes
 from volgraph.graph.logs import get_logger
 from volgraph.graph.options import Converted, OptionType, boolean, duration, share, size, text, words
 from volgraph.graph.sparse import SparseReader, write_sparse
@@ -645,12 +646,12 @@ class Trash(ChangeHook, Placed):
             await write_sparse(self.child, ROOT, copy, data, offset)
         await remove_xattrs(self.child, ROOT, copy.gfid, ACL_KEYS)  # inherited from the trash directory
         xattrs = (await self.child.fgetxattr(ROOT, source, None)).values
-        if copied := {key: value for key, value in xattrs.items() if key.startswith(KEPT_XATTRS)}:
-            await self.child.fsetxattr(ROOT, copy, copied)
+        copied = {key: value for key, value in xattrs.items() if key.startswith(KEPT_XATTRS)}
         mode = mode_bits.S_IMODE(old.mode)
         if not await self._chown(copy.gfid, old.uid, old.gid):
             mode &= 0o777 if await self._chown(copy.gfid, None, old.gid) else 0o700
-        await self.child.fsetattr(ROOT, copy, NewAttributes(mode, atime_ns=old.atime_ns, mtime_ns=old.mtime_ns))
+        new = NewAttributes(mode, atime_ns=old.atime_ns, mtime_ns=old.mtime_ns)
+        await copy_attributes(self.child, ROOT, Loc(copy.gfid), new, copied)
         await self.child.fsync(ROOT, copy)
         await self.child.flush(ROOT, copy)
 

@@ -32,12 +32,11 @@ from volgraph.graph import (
     Loc,
     LockCommand,
     LockType,
-    NewAttributes,
     Translator,
     fail,
 )
 from volgraph.graph._attrs import define, frozen
-from volgraph.graph.helpers import entries_of, read_in_full
+from volgraph.graph.helpers import attributes_to_copy, copy_attributes, entries_of, read_in_full
 from volgraph.graph.sparse import PIECE_BYTES, ZERO_PAGE, copy_sparse, for_each_piece, next_data, write_sparse
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
@@ -166,10 +165,7 @@ class Copy:
         return one == other
 
     async def take_attributes(self, iatt: Iatt) -> None:
-        """Apply the file's owner, xattrs, mode and times to the copy.
-
-        The order matters: each step may reset what a later one sets.
-        """
+        """Apply the file's owner, xattrs, mode and times to the copy."""
         call, loc = self.call, Loc(self.made.gfid)
         xattrs = (await self.source.getxattr(call, Loc(self.gfid), None)).values
         xattrs = {
@@ -179,12 +175,7 @@ class Copy:
         }
         if any(key.startswith("trusted.afr.") and any(value) for key, value in xattrs.items()):
             raise fail(errno.EBUSY, "the file has a pending heal")
-        await self.target.setattr(call, loc, NewAttributes(uid=iatt.uid, gid=iatt.gid))
-        if xattrs:
-            await self.target.setxattr(call, loc, xattrs)
-        mode = None if iatt.is_symlink else stat.S_IMODE(iatt.mode)
-        times = NewAttributes(mode=mode, atime_ns=iatt.atime_ns, mtime_ns=iatt.mtime_ns)
-        await self.target.setattr(call, loc, times)
+        await copy_attributes(self.target, call, loc, attributes_to_copy(iatt), xattrs)
 
     async def sync(self) -> None:
         """Sync the copy's data, and the names that it has been given."""
