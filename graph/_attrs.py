@@ -64,7 +64,11 @@ def _define(cls: type | None = None, *, frozen: bool = False, eq: bool = True, r
     for name in fields:
         body.pop(name, None)
     slots = (*fields, "__weakref__") if body.pop("__weakref__", None) else fields
-    methods = (*FIRST, *OF_FROZEN * frozen, *["__repr__"] * repr, *["__eq__"] * eq)
+    methods = [*FIRST, *OF_FROZEN] if frozen else [*FIRST]
+    if repr:
+        methods.append("__repr__")
+    if eq:
+        methods.append("__eq__")
     later: dict[str, Any] = {name: _LazyAttribute(cls, how) for name in methods}
     if eq:
         later["__hash__"] = _LazyAttribute(cls, how) if frozen else None

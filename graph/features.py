@@ -205,8 +205,9 @@ def _directory_at(lookup: Lookup, call: Call, path: bytes) -> Gfid | None:
     """Return the gfid that a path resolves to for this caller, or None. The empty path is the root."""
     gfid, plain = ROOT_GFID, call.with_xdata(None)
     try:
-        for name in path.split(b"/") if path else ():
-            gfid = _ready(lookup(plain, Loc(NULL_GFID, gfid, name))).iatt.gfid
+        if path:
+            for name in path.split(b"/"):
+                gfid = _ready(lookup(plain, Loc(NULL_GFID, gfid, name))).iatt.gfid
     except OSError:
         return None
     return gfid

@@ -83,7 +83,9 @@ def children_allowed(cls: type[Translator]) -> str:
         return "no subvolumes"
     if low == high:
         return "one subvolume" if low == 1 else f"{low} subvolumes"
-    return f"at least {low} subvolume{'s' * (low > 1)}" if high is None else f"{low} to {high} subvolumes"
+    if high is None:
+        return f"at least {low} subvolumes" if low > 1 else f"at least {low} subvolume"
+    return f"{low} to {high} subvolumes"
 
 
 def check(graph: Graph) -> None:
@@ -254,9 +256,14 @@ class _Linker:
         except ValueError as error:
             self._problem(volume, volume.name, str(error), "see volgraph explain " + volume.type.text)
             return
+        self._add_node(volume, node)
+
+    def _add_node(self, volume: Volume, node: Translator) -> None:
+        """Register a volume's node, and record the problems that it reports."""
+        values = {option.key.text: option.value for option in volume.options}
         node.type_name = volume.type.text
         for option, message, hint in problems_of(node, self.known):
-            self._problem(volume, written[option].value if option in written else volume.name, message, hint)
+            self._problem(volume, values.get(option or "", volume.name), message, hint)
         if node.warning:
             self._has_no_effect(volume, f"{volume.type.text}: {node.warning}")
         self.known[node] = capabilities(node, self.known)

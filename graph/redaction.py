@@ -47,9 +47,10 @@ def record_parameters(spec: Spec, types: Types) -> None:
     """Record which parameters of a spec `redacted` must hide."""
     uses = dict.fromkeys(spec.unused_params, _Use.NOTHING)
     uses |= {name: _Use.PUBLIC for names in spec.params_at.values() for name in names}
-    for option in secret_options(spec, types) if spec.params_at else ():
-        if option.value.position is not None:
-            uses |= dict.fromkeys(spec.params_at.get(option.value.position, ()), _Use.SECRET)
+    if spec.params_at:
+        for option in secret_options(spec, types):
+            if option.value.position is not None:
+                uses |= dict.fromkeys(spec.params_at.get(option.value.position, ()), _Use.SECRET)
     for name, use in uses.items():
         _parameters[name] = max(use, _parameters.get(name, use))
 

@@ -121,7 +121,9 @@ def checked_fops(node: Translator) -> dict[str, Callable[..., Awaitable[Any]]]:
     """
     wrappers: dict[str, Callable[..., Awaitable[Any]]] = {}
     cls = type(node)
-    for name in FOPS if plugin_classes(cls) else ():
+    if not plugin_classes(cls):
+        return wrappers
+    for name in FOPS:
         method = getattr(cls, name)
         if method is getattr(Translator, name):
             method = cls.relay  # it receives every fop that the class does not override

@@ -105,11 +105,15 @@ async def absences(nodes: Sequence[Translator]) -> list[Problem]:
     found = list[Problem]()
     for cluster in running:
         reported = diagnose(cluster)
-        for child in cluster.below if len(cluster.below) > 1 else ():
-            found += filter(None, [_absence(cluster, child, [each for each in reported if each.node == child.name])])
+        if len(cluster.below) > 1:
+            for child in cluster.below:
+                found += filter(
+                    None, [_absence(cluster, child, [each for each in reported if each.node == child.name])]
+                )
         found += [problem for problem in reported if problem.code == Code.LEFT_OUT]
-    for cluster in running if found else ():
-        found += [problem for problem in await investigate(cluster) if problem.code in STALE_READS]
+    if found:
+        for cluster in running:
+            found += [problem for problem in await investigate(cluster) if problem.code in STALE_READS]
     for attached in find_all(nodes, Attached).values():
         found += await attached.absences()
     return found + misplaced_nodes(nodes[-1])
@@ -155,7 +159,9 @@ async def blank_clusters(nodes: Sequence[Translator]) -> list[Problem]:
     The disks of an existing cluster may just be unmounted. `nodes` is a whole graph, children first.
     """
     new = [problem for node in nodes if node.below for problem in diagnose(node) if problem.code == Code.NEW]
-    for brick in copies_below(nodes[-1]) if new else ():  # the volume does not list files added out of band yet
+    if not new:
+        return []
+    for brick in copies_below(nodes[-1]):  # the volume does not list files added out of band yet
         with suppress(OSError):
             if {entry.name for entry in await entries_of(brick, Call(), ROOT_GFID)} - NO_FILES:
                 return []

@@ -120,33 +120,20 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
     """
     nodes = children_first(top)
     misses, lacks, removes = Counter[str](), Counter[str](), Counter[str]()
+    damaged = dict[str, Sequence[str]]()
     for each in backlogs.values():
+        damaged.update(each.damaged)
         misses.update(each.missed)
         lacks.update(each.lacks)
         removes.update(each.removes)
-    damaged = {replica: tuple(paths) for each in backlogs.values() for replica, paths in each.damaged.items()}
     since = {name: member.offline_since for node in nodes for name, member in members_of(node).items()}
-    leaves = {name: count for each in probes.values() if each.history for name, count in each.history.leaves}
     problems = _problems_by_node(nodes, probes)
     made, own = dict[Translator, NodeStatus](), set(own_nodes(top))
     for node in nodes:
         name, is_up = node.name, node.state is State.UP
-        backlog, probed = backlogs.get(name), probes.get(name) or Probe()
-        if backlog is not None and backlog.failure:
-            message = f"cannot count the pending heals of {name}: {backlog.failure}"
-            problems[name].append(Problem(Code.UNCHECKED, name, message))
-            backlog = None
-        if backlog is not None and backlog.partial:
-            problems[name].append(_only_partial(name, backlog))
-        history = probed.history or HealHistory()
-        healer, remote = implementation_of(node, Healable), implementation_of(node, Remote)
-        if is_up and name in probes and probed.behind is None and remote is not None and remote.server_heals:
-            # It may also have connected since the probe. Either way, a mirror behind it may lack a replica.
-            (notice,) = _no_reply(node)
-            problems[name][:] = [each for each in problems[name] if each != notice]
-            problems[name].append(attrs.evolve(notice, impact=Impact.DEGRADED))
-        follower = implementation_of(node, Following)
-        is_pool = implementation_of(node, Rebalancing) is not None
+        probed = probes.get(name) or Probe()
+        backlog = _checked_backlog(name, backlogs.get(name), problems[name])
+        history, counts = probed.history or HealHistory(), backlog or Backlog()
         status = NodeStatus(
             name=name,
             type=node.type_name,
@@ -157,32 +144,67 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
             size=probed.size,
             free=probed.free,
             children=tuple(made[child] for child in node.below),
-            is_mirror=healer is not None and healer.is_mirror,
-            conflicts=0 if backlog is None else backlog.conflicts,
-            unfinished=0 if backlog is None else backlog.unfinished,
-            parked=0 if backlog is None else backlog.parked,
+            conflicts=counts.conflicts,
+            unfinished=counts.unfinished,
+            parked=counts.parked,
             misses=misses[name],
             lacks=lacks[name],
             removes=removes[name],
-            damaged=damaged.get(name, ()),
+            damaged=tuple(damaged.get(name, ())),
             away_since=None if is_up else since.get(name),
-            progress=None if (worker := healer or follower) is None else worker.progress(),
-            scanned=0 if healer is None else healer.scanned(),
             healed_at=history.healed_at,
             compared_at=history.compared_at,
             last_change=history.last_change,
             versions=probed.conflict_copies,
             behind=probed.behind,
-            leaves=0 if remote is None else leaves.get(name, 0),
-            server="" if remote is None else remote.server,
-            standbys=() if remote is None else tuple(map(str, remote.standbys)),
-            is_pool=is_pool,
-            namespace=next((each.name for each in node.below if is_pool and each not in node.children), ""),
-            lag=None if follower is None else follower.lag(),
             placement=placement_of(node) if node in own else None,
         )
-        made[node] = with_problems(status, problems[name])
+        if (remote := implementation_of(node, Remote)) is not None:
+            status = _with_server(status, remote, probes)
+            if is_up and name in probes and probed.behind is None and remote.server_heals:
+                problems[name][:] = _with_unchecked_server(node, problems[name])
+        made[node] = with_problems(_with_roles(status, node), problems[name])
     return made[top]
+
+
+def _checked_backlog(name: str, backlog: Backlog | None, problems: list[Problem]) -> Backlog | None:
+    """Add a backlog's problems to `problems`. Return it, or None if it could not be counted."""
+    if backlog is None:
+        return None
+    if backlog.failure:
+        problems.append(Problem(Code.UNCHECKED, name, f"cannot count the pending heals of {name}: {backlog.failure}"))
+        return None
+    if backlog.partial:
+        problems.append(_only_partial(name, backlog))
+    return backlog
+
+
+def _with_server(status: NodeStatus, remote: Remote, probes: Mapping[str, Probe]) -> NodeStatus:
+    """Add the fields that only the client of a server has."""
+    leaves = {name: count for each in probes.values() if each.history for name, count in each.history.leaves}
+    standbys = tuple(map(str, remote.standbys))
+    return attrs.evolve(status, leaves=leaves.get(status.name, 0), server=remote.server, standbys=standbys)
+
+
+def _with_unchecked_server(node: Translator, problems: Sequence[Problem]) -> list[Problem]:
+    """Mark a server that heals but has not reported its status as degraded: a mirror behind it may lack a replica.
+
+    That includes one that has connected since the probe.
+    """
+    (notice,) = _no_reply(node)
+    return [*(each for each in problems if each != notice), attrs.evolve(notice, impact=Impact.DEGRADED)]
+
+
+def _with_roles(status: NodeStatus, node: Translator) -> NodeStatus:
+    """Add the fields that only a follower, a healer or a pool has."""
+    if (follower := implementation_of(node, Following)) is not None:
+        status = attrs.evolve(status, progress=follower.progress(), lag=follower.lag())
+    if (healer := implementation_of(node, Healable)) is not None:
+        status = attrs.evolve(status, is_mirror=healer.is_mirror, progress=healer.progress(), scanned=healer.scanned())
+    if implementation_of(node, Rebalancing) is not None:
+        namespace = next((each.name for each in node.below if each not in node.children), "")
+        status = attrs.evolve(status, is_pool=True, namespace=namespace)
+    return status
 
 
 def _only_partial(mirror: str, backlog: Backlog) -> Problem:

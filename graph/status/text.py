@@ -62,7 +62,9 @@ def lag_text(lag: Lag) -> str:
     """Format the state of an asynchronous copy: `in sync`, or `40 s and 12.0 MiB behind`."""
     if lag.objects:
         return f"{duration(lag.seconds)} and {human(lag.bytes)} behind"
-    return "in sync" if lag.in_sync else "unconfirmed" + f" for {duration(lag.seconds)}" * bool(lag.seconds)
+    if lag.in_sync:
+        return "in sync"
+    return f"unconfirmed for {duration(lag.seconds)}" if lag.seconds else "unconfirmed"
 
 
 # --- suggested command lines ------------------------------------------------------------------------------------------

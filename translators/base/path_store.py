@@ -17,7 +17,7 @@ import errno
 import json
 import os
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from hashlib import sha256
@@ -544,14 +544,7 @@ class Storage:
             return  # a process that only reads must not disturb one that writes
         due = tree.due | tree.unsaved if everything else tree.due.copy()
         uploads = [inode for inode in due if inode in tree.unsaved]
-        for inode in sorted(due, key=lambda inode: inode in tree.places):  # removals first: a heal may reuse a gfid
-            key = inode.gfid.hex()
-            index.set("inodes", key, tree.row_of(inode) if inode in tree.places else None)
-            if inode not in tree.places:
-                self._set_contents(key, None)
-                self.refused.pop(inode, None)
-        index.set("flags", "suspect", tree.suspect or None)
-        index.set("flags", "unsaved", [inode.gfid.hex() for inode in tree.unsaved if inode not in due] or None)
+        self._update_index(due)
         if uploads or index.has_changes or (index.is_owner and index.garbage):
             await index.claim()
             for inode in uploads:
@@ -562,6 +555,18 @@ class Storage:
             tree.due.pop(inode, None)
         if index.is_owner:
             await self._tidy()
+
+    def _update_index(self, due: Collection[Inode]) -> None:
+        """Stage the rows of these inodes, and the tree's flags, for the next commit."""
+        tree, index = self.tree, self.index
+        for inode in sorted(due, key=lambda inode: inode in tree.places):  # removals first: a heal may reuse a gfid
+            key = inode.gfid.hex()
+            index.set("inodes", key, tree.row_of(inode) if inode in tree.places else None)
+            if inode not in tree.places:
+                self._set_contents(key, None)
+                self.refused.pop(inode, None)
+        index.set("flags", "suspect", tree.suspect or None)
+        index.set("flags", "unsaved", [inode.gfid.hex() for inode in tree.unsaved if inode not in due] or None)
 
     async def _upload(self, inode: Inode) -> None:
         key, contents = inode.gfid.hex(), inode.contents
@@ -596,8 +601,9 @@ class Storage:
             if path not in self._holders:
                 await self.objects.delete(path)
         for row in map(self._contents.get, interrupted):
-            for path in row["paths"] if row and not row["size"] else ():
-                await self.objects.put(path, b"")
+            if row and not row["size"]:
+                for path in row["paths"]:
+                    await self.objects.put(path, b"")
 
     async def _publish(self, inode: Inode) -> None:
         """Move a file's objects to its own paths. If the store refuses one, the file gets a private path."""
@@ -637,12 +643,14 @@ class Storage:
         return f"{DATA}/{self.objects.node.seams.new_gfid().hex()}"
 
     def _set_contents(self, key: str, row: dict[str, Any] | None) -> None:
-        for path in self._contents[key]["paths"] if key in self._contents else ():
-            del self._holders[path]
-            self.index.garbage.add(path)
-        for path in row["paths"] if row else ():
-            self._holders[path] = key
-            self.index.garbage.discard(path)
+        if key in self._contents:
+            for path in self._contents[key]["paths"]:
+                del self._holders[path]
+                self.index.garbage.add(path)
+        if row:
+            for path in row["paths"]:
+                self._holders[path] = key
+                self.index.garbage.discard(path)
         self.index.set("contents", key, row)
 
 

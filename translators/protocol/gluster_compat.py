@@ -202,9 +202,10 @@ class NestedKeyMap:
 
     def _above(self, values: Mapping[str, V]) -> dict[str, V]:
         found = {_lowered(name, AFR, self.keys): value for name, value in values.items()}
-        for key in (MISSED_KEY, PRE_IMAGE_KEY) if self.copies else ():
-            if key in found:
-                found[key] = retag(found[key], self._tags_above)  # type: ignore[arg-type, assignment]
+        if self.copies:
+            for key in (MISSED_KEY, PRE_IMAGE_KEY):
+                if key in found:
+                    found[key] = retag(found[key], self._tags_above)  # type: ignore[arg-type, assignment]
         return found
 
     def client_domain(self, below: str) -> str:
@@ -299,12 +300,18 @@ class AnnouncedNames:
         change = target.gfid, call.lk_owner
         if isinstance(name, str) and len(self._names) < CHANGES_MAX:
             self._names.setdefault(change, []).append(text(name))
-        counts = {key: COUNTERS.unpack(value) for key, value in values.items() if len(value) == COUNTERS.size}
-        blamed = [key for key, counters in counts.items() if blames(key, values[key]) and max(counters) > 0]
-        if not blamed and not any(min(counters) < 0 for counters in counts.values()):
+        blamed = _blamed_by_post_op(values)
+        if blamed is None:
             return call  # this is the pre-op
         names = self._names.pop(change, [])
         if not names or not blamed:
             return call
         missed = pack(MissedChange(name, replica_tag(key), UNKNOWN) for name in names for key in blamed)
         return attrs.evolve(call, uid=0, xdata={MISSED_KEY: missed, **(call.xdata or {})})
+
+
+def _blamed_by_post_op(values: Mapping[str, bytes]) -> list[str] | None:
+    """Return the keys of the replicas that an xattrop blames, or None if it neither blames nor lowers a counter."""
+    counts = {key: COUNTERS.unpack(value) for key, value in values.items() if len(value) == COUNTERS.size}
+    blamed = [key for key, counters in counts.items() if blames(key, values[key]) and max(counters) > 0]
+    return blamed if blamed or any(min(counters) < 0 for counters in counts.values()) else None

@@ -185,9 +185,10 @@ async def lock_file(children: Children, call: Call, fd: Fd, command: LockCommand
     """
     state = _state_of(children, fd)
     if flock.type is LockType.UNLOCK:
-        for child in () if state is None else state.left:
-            with suppress(OSError):  # no other client waits for a lock on a link file
-                await child.lk(call, fd, command, flock)
+        if state is not None:
+            for child in state.left:
+                with suppress(OSError):  # no other client waits for a lock on a link file
+                    await child.lk(call, fd, command, flock)
     elif state is None:
         await settled(children, call, fd)
     elif (now := children.node.seams.clock.monotonic()) >= state.trusted_until:

@@ -243,17 +243,21 @@ class Search:
             if reply is not None and is_link(reply.iatt, reply.xdata) and self.target_of(child) is None:
                 fact = f"the file is on {linkto_of(reply.xdata)}, which is not a child of {self.children.name}"
                 return refusal(errno.EIO, fact, Remedy("if it was added recently, reopen the volume"))
-        offline = self.children.offline
-        unsure = [child for child in self.answers if self.answers[child].errno == errno.ENOTCONN]
-        targets = [self.target_of(child) for child in self.answers]
-        may_have = [target for target in targets if target is not None and (target in offline or target in unsure)]
-        if not may_have and (hashed is None or hashed in offline or hashed in unsure):
-            may_have = [hashed] if hashed is not None else [*offline, *unsure]
-        if may_have:
+        if may_have := self._unreachable_candidates(hashed):
             return OSError(errno.ENOTCONN, f"{are_offline(may_have)} and may have it")
         if errors and all(error.errno == errno.ESTALE for error in errors):
             return errors[0]
         return fail(errno.ENOENT, self.loc.name or self.loc.gfid.text)
+
+    def _unreachable_candidates(self, hashed: Translator | None) -> list[Translator]:
+        """Return the unreachable children that may have the file: targets of link files, or else the hashed child."""
+        disconnected = [child for child, outcome in self.answers.items() if outcome.errno == errno.ENOTCONN]
+        unreachable = [*self.children.offline, *disconnected]
+        if targets := [each for each in map(self.target_of, self.answers) if each is not None and each in unreachable]:
+            return targets
+        if hashed is None:
+            return unreachable
+        return [hashed] if hashed in unreachable else []
 
 
 async def hashed_child(children: Children, directory: Gfid, name: bytes) -> Translator | None:
@@ -302,13 +306,19 @@ async def find(
         if not everywhere:
             children.found_free(loc)  # the caller may be about to create it
         raise fail(errno.ENOENT, loc.name)
-    if found.hidden and (first is None or first.errno == errno.ENOTCONN):
-        name = "a child" if hashed is None else hashed.name
-        raise OSError(errno.ENOTCONN, f"two files have this name, and {name}, which decides, is offline")
+    if found.hidden:
+        _require_tiebreaker(hashed, first)
     children.known[found.gfid].place = found.place
     if hashed is not None and hashed.state is State.UP and hashed is not found.place:
         await _repair_link(children, search, hashed, found)
     return found
+
+
+def _require_tiebreaker(hashed: Translator | None, outcome: Outcome[LookedUp] | None) -> None:
+    """Raise ENOTCONN unless the hashed child, which decides between two files with one name, has replied."""
+    if outcome is None or outcome.errno == errno.ENOTCONN:
+        name = "a child" if hashed is None else hashed.name
+        raise OSError(errno.ENOTCONN, f"two files have this name, and {name}, which decides, is offline")
 
 
 async def _repair_link(children: Children, search: Search, hashed: Translator, found: Found) -> None:

@@ -167,25 +167,31 @@ class Listing:
                 return Entries(entries)
             if reply.entries and reply.entries[-1].offset == behind:
                 raise fail(errno.EIO, f"{self.on[child].name}: the listing offset does not advance")
-            files = [entry.name for entry in reply.entries if entry.kind != DIRECTORY]
-            hashes = self.children.hashes_of(files)
-            for entry in reply.entries:
-                behind = entry.offset
-                if (shown := self._shown_as(entry, plus)) is None:
-                    continue
-                if entry.name in hashes and self._belongs_elsewhere(layout, hashes[entry.name], self.on[child]):
-                    self._elsewhere.setdefault(entry.name, shown)
-                    continue
-                self._number(shown, child, behind)
-                entries.append(shown)
+            entries += self._accept(reply.entries, child, layout, plus)
             if reply.end or not reply.entries:
                 child, behind = child + 1, 0
                 self._behind[-1] = (child, 0)
             elif entries:
                 return Entries(entries)
+            else:
+                behind = reply.entries[-1].offset
             if entries and child not in coming and (offset or child < len(self.on)):
                 return Entries(entries)
         return await self._rest(call, fd, size, entries, plus=plus, is_first=not offset)
+
+    def _accept(self, listed: Sequence[Entry], child: int, layout: Layout, plus: bool) -> list[Entry]:
+        """Number and return a child's entries to show now. Files that hash to another child are left for `_rest`."""
+        hashes = self.children.hashes_of([entry.name for entry in listed if entry.kind != DIRECTORY])
+        entries = []
+        for entry in listed:
+            if (shown := self._shown_as(entry, plus)) is None:
+                continue
+            if entry.name in hashes and self._belongs_elsewhere(layout, hashes[entry.name], self.on[child]):
+                self._elsewhere.setdefault(entry.name, shown)
+            else:
+                self._number(shown, child, entry.offset)
+                entries.append(shown)
+        return entries
 
     def _rewind(self, offset: int) -> None:
         """Forget the entries after `offset`, as the caller is listing them again."""
@@ -224,11 +230,7 @@ class Listing:
         current.
         """
         if self._late is None:
-            for name in [name for name, gfid in self._links.items() if self._is_another(name, gfid)]:
-                del self._elsewhere[name]
-            moved = sorted(self._links - self._shown.keys() - self._elsewhere.keys())
-            found = [await self._found(call, fd, name, self._links[name]) for name in moved]
-            self._late = [*self._elsewhere.values(), *(entry for entry in found if entry is not None)]
+            self._late = await self._late_entries(call, fd)
         left = [entry for entry in self._late if entry.name not in self._shown]
         entries: list[Entry] = []
         size -= _bytes_of(page)
@@ -245,6 +247,14 @@ class Listing:
         if missing and not page and not entries:
             raise OSError(errno.ENOTCONN, f"{are_offline(missing)} and may have more entries")
         return Entries(page + entries, end=not missing and len(entries) == len(left))
+
+    async def _late_entries(self, call: Call, fd: Fd) -> list[Entry]:
+        """Return the files seen only on another than their hashed child, and look up those seen only as link files."""
+        for name in [name for name, gfid in self._links.items() if self._is_another(name, gfid)]:
+            del self._elsewhere[name]
+        moved = sorted(self._links - self._shown.keys() - self._elsewhere.keys())
+        found = [await self._found(call, fd, name, self._links[name]) for name in moved]
+        return [*self._elsewhere.values(), *(entry for entry in found if entry is not None)]
 
     def _is_another(self, name: bytes, gfid: Gfid) -> bool:
         """Return whether the link file for `name` has another gfid than the file that was seen under that name.

@@ -30,6 +30,7 @@ from volgraph.graph import (
     Gfid,
     Loc,
     Made,
+    Outcome,
     ReadyReply,
     Removed,
     Renamed,
@@ -570,40 +571,57 @@ async def _move(
         with suppress(OSError):
             await finish(members, source.gfid, intent)
         raise
-    for moves in members.move_logs.values() if source.is_dir else ():
-        moves[source.gfid] = new
+    if source.is_dir:
+        for moves in members.move_logs.values():
+            moves[source.gfid] = new
     outcomes = await fan_out(renaming, Translator.rename, call, old, new)
-    if any(each.ok for each in outcomes) if source.is_dir else target is not None:
-        # Like an offline disk, a full one applies the rename later. So does one that has returned and still lacks the
-        # old name.
-        later = [each.child for each in outcomes if each.errno in {*NO_SPACE, *ABSENT}]
-        if source.is_dir:  # so does a disk that has just failed
-            failed = await failed_as_offline([each for each in outcomes if each.errno != errno.ENOTCONN])
-            later += [each.child for each in failed if each.errno == errno.ENOTCONN]
-        await add_for_children(members, source.gfid, later, old, new)
-        outcomes = [each for each in outcomes if each.child not in later]
-        renaming = [each.child for each in outcomes]
+    is_committed = any(each.ok for each in outcomes) if source.is_dir else target is not None
+    if is_committed:
+        outcomes = await _defer_renames(members, source, old, new, outcomes)
     error = first_error(outcomes)
     held: list[Removed | Renamed] = [outcome.value for outcome in outcomes if outcome.value is not None]
     if error is not None:
         error = await explained(members, next(each.child for each in outcomes if not each.ok), new.parent, error)
-        if target is None:
-            with suppress(OSError):
-                await undo_move(members, source.gfid, intent)
-            raise error
-        try:
-            await finish(members, source.gfid, intent)
-        except OSError:
-            raise error from None
-    for data_child in () if target is None or target.is_dir or error is not None else children_with_name(target):
-        if data_child in renaming:
-            continue
-        try:
-            held.append(await data_child.unlink(members.own_call(pre_image_request(call)), new))
-        except OSError:
-            return _reply(moved, source, held)  # the intent stays: the next client to see it removes the old file
+        await _recover_move(members, source.gfid, intent, target is not None, error)
+    elif target is not None and not target.is_dir:
+        renamed_on = [each.child for each in outcomes]
+        for data_child in children_with_name(target):
+            if data_child in renamed_on:
+                continue
+            try:
+                held.append(await data_child.unlink(members.own_call(pre_image_request(call)), new))
+            except OSError:
+                return _reply(moved, source, held)  # the intent stays: the next client to see it removes the old file
     await remove_intent(members, source.gfid)
     return _reply(moved, source, held)
+
+
+async def _defer_renames(
+    members: Members, source: Found, old: Loc, new: Loc, outcomes: Sequence[Outcome[Renamed]]
+) -> list[Outcome[Renamed]]:
+    """Add a rename to the backlog of the children that can apply it later. Return the outcomes of the others.
+
+    Those are the disks that are full, or have returned and still lack the old name. For a directory, they include
+    disks that have just failed.
+    """
+    later = [each.child for each in outcomes if each.errno in {*NO_SPACE, *ABSENT}]
+    if source.is_dir:
+        failed = await failed_as_offline([each for each in outcomes if each.errno != errno.ENOTCONN])
+        later += [each.child for each in failed if each.errno == errno.ENOTCONN]
+    await add_for_children(members, source.gfid, later, old, new)
+    return [each for each in outcomes if each.child not in later]
+
+
+async def _recover_move(members: Members, gfid: Gfid, intent: Intent, replaces: bool, error: OSError) -> None:
+    """Undo a rename that a child has failed, and raise `error`. One that `replaces` an entry can only be completed."""
+    if not replaces:
+        with suppress(OSError):
+            await undo_move(members, gfid, intent)
+        raise error
+    try:
+        await finish(members, gfid, intent)
+    except OSError:
+        raise error from None
 
 
 def _reply(moved: Renamed, source: Found, held: Sequence[Removed | Renamed]) -> Renamed:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -261,16 +261,10 @@ async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp)
         if known is not None and known in members.children_offline:
             offline = members.offline_error([known], f"{members.name} cannot reach the file")
             return Found(entry, failure=offline, location=location)
-    attempts: list[tuple[Callable[..., Awaitable[list[Outcome[LookedUp]]]], Loc]] = [(members.ask_children, loc)]
-    if known is not None:  # ask it first: another child may have an incomplete copy
-        places = (loc, Loc(entry.iatt.gfid)) if loc.named else (loc,)
-        attempts[:0] = [(partial(fan_out, (known,)), place) for place in places]
-    if loc.named:
-        attempts.append((members.ask_children, Loc(entry.iatt.gfid)))
     gfid = entry.iatt.gfid
     failure: OSError | None = None
     others = set[Translator]()  # children that have a different object under the name of a regular file
-    for ask, asked in attempts:
+    for ask, asked in _search_order(members, loc, gfid, known):
         outcomes = await ask(Translator.lookup, call, asked)
         if asked.named and entry.iatt.is_file:
             others.update(each.child for each in outcomes if _is_another(gfid, each))
@@ -278,33 +272,52 @@ async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp)
             if each.child is known and isinstance(each.error, ReplicasDiffer):  # a gfid lookup would pick one side
                 return Found(entry, failure=each.error, location=location)
         try:
-            data_child = only_data_child(gfid, outcomes)
-            if data_child is not None:
-                held = of_same_type(entry.iatt, data_child)
-                disk = members.disk_of(data_child.child)
-                if (
-                    location is not None
-                    and location.disk != disk
-                    and location.outdates(held.iatt, data_child.child, disk)
-                ):
-                    why = (
-                        f"{members.name}: the file is lost; heal can restore the old version on {data_child.child.name}"
-                    )
-                    left = (data_child.child,) if asked.named else ()
-                    return Found(
-                        entry, failure=fail(errno.EIO, why), is_lost=not left, duplicates=left, location=location
-                    )
-                replaced_on = next((child for child in (known, data_child.child) if child in others), None)
-                return Found(entry, data_child.child, held, asked.named, replaced_on=replaced_on, location=location)
+            if (data_child := only_data_child(gfid, outcomes)) is not None:
+                replaced_on = _first_among((known, data_child.child), others)
+                return _found_on(members, entry, location, data_child, asked.named, replaced_on)
         except OSError as error:
             failure = error
-            having = [each.child for each in outcomes if each.value is not None and each.value.iatt.gfid == gfid]
-            if having:
+            if having := _children_having(gfid, outcomes):
                 return Found(entry, failure=failure, duplicates=having if len(having) > 1 else (), location=location)
-    is_lost, replaced_on = failure is None, known if known in others else None
+    is_lost, replaced_on = failure is None, _first_among((known,), others)
     return Found(
         entry, failure=failure or lost(members, gfid), is_lost=is_lost, replaced_on=replaced_on, location=location
     )
+
+
+def _search_order(
+    members: Members, loc: Loc, gfid: Gfid, expected: Translator | None
+) -> list[tuple[Callable[..., Awaitable[list[Outcome[LookedUp]]]], Loc]]:
+    """Return the fan-outs to try, each with its loc. `expected` comes first: another child may have a partial copy."""
+    locs = (loc, Loc(gfid)) if loc.named else (loc,)
+    on_expected = [] if expected is None else [(partial(fan_out, (expected,)), each) for each in locs]
+    return [*on_expected, *((members.ask_children, each) for each in locs)]
+
+
+def _found_on(
+    members: Members,
+    entry: LookedUp,
+    location: LocationRecord | None,
+    outcome: Outcome[LookedUp],
+    by_name: bool,
+    replaced_on: Translator | None,
+) -> Found:
+    """Return the file that one child has, or a failure if that is an old copy from before a migration."""
+    child, held = outcome.child, of_same_type(entry.iatt, outcome)
+    disk = members.disk_of(child)
+    if location is not None and location.disk != disk and location.outdates(held.iatt, child, disk):
+        failure = fail(errno.EIO, f"{members.name}: the file is lost; heal can restore the old version on {child.name}")
+        duplicates = (child,) if by_name else ()
+        return Found(entry, failure=failure, is_lost=not by_name, duplicates=duplicates, location=location)
+    return Found(entry, child, held, by_name, replaced_on=replaced_on, location=location)
+
+
+def _first_among(candidates: Iterable[Translator | None], children: Collection[Translator]) -> Translator | None:
+    return next((child for child in candidates if child in children), None)
+
+
+def _children_having(gfid: Gfid, outcomes: Iterable[Outcome[LookedUp]]) -> list[Translator]:
+    return [each.child for each in outcomes if each.value is not None and each.value.iatt.gfid == gfid]
 
 
 def _is_another(gfid: Gfid, outcome: Outcome[LookedUp]) -> bool:

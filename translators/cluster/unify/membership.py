@@ -195,6 +195,11 @@ class Roots:
         return any(self.numbers[name] > self.generations.own for name in ours)
 
     @property
+    def is_rebuilt(self) -> bool:
+        """Whether the namespace replaces one that the disks have been used with."""
+        return self.is_namespace_older or (self.known is None and any(self.found.values()))
+
+    @property
     def older_disks(self) -> list[str]:
         ids = {disk.id for disk in self.known or ()}
         return [name for name, id in self.found.items() if id in ids and self.numbers[name] < self.generations.of(id)]
@@ -277,7 +282,7 @@ async def identify_children(members: Members) -> None:
         async with membership_locked(members):
             roots = await _read(members)  # another client may have changed the list or the generation number
             await _refuse_older_namespace(members, roots)
-            known, comparison = await _enter(members, roots)
+            known, comparison = await _update_disk_list(members, roots)
     reasons = dict.fromkeys(roots.older_disks, Quarantine(Cause.ROLLED_BACK))
     reasons |= {name: await _refined(members, name, quarantine) for name, quarantine in comparison.quarantined.items()}
     members.set_quarantined(reasons | roots.unreadable)
@@ -359,16 +364,22 @@ async def accept(members: Members, name: str) -> None:
             await note_lost(members)
             await _catch_up(members, name, roots.generations)
         elif is_copy or found[name] not in [disk.id for disk in known if disk.id]:
-            if other := (await sibling_replicas(members, [name])).get(name):
-                raise _wrong_disk(name, Quarantine(Cause.SAME_MIRROR, other))
-            if any(disk.name == name and disk.id for disk in known):
-                await note_lost(members)
-            if roots.numbers[name]:
-                await _catch_up(members, name, roots.generations)
-            id = await _give_id(members, name)
-            await _admit(members, [Disk(id, name)], is_new_pool=False)
-            await _write(members, [*(disk for disk in known if disk.name != name), Disk(id, name)])
+            await _accept_as_new(members, roots, name)
     members.epoch += 1
+
+
+async def _accept_as_new(members: Members, roots: Roots, name: str) -> None:
+    """Give a child's disk a new id, and list it in place of the disk that had this name."""
+    known = roots.known or ()
+    if other := (await sibling_replicas(members, [name])).get(name):
+        raise _wrong_disk(name, Quarantine(Cause.SAME_MIRROR, other))
+    if any(disk.name == name and disk.id for disk in known):
+        await note_lost(members)
+    if roots.numbers[name]:
+        await _catch_up(members, name, roots.generations)
+    id = await _give_id(members, name)
+    await _admit(members, [Disk(id, name)], is_new_pool=False)
+    await _write(members, [*(disk for disk in known if disk.name != name), Disk(id, name)])
 
 
 async def _share_storage(members: Members, one: str, other: str) -> bool:
@@ -529,7 +540,9 @@ async def _read(members: Members) -> Roots:
 async def _refuse_swapped(members: Members, namespace: Xdata, children: Sequence[Outcome[LookedUp]]) -> None:
     """Raise EIO if a child is on the namespace's disk. The empty namespace entries would be mistaken for the files."""
     key = members.keys.disk_list
-    for each in children if not namespace.get(key) else ():
+    if namespace.get(key):
+        return
+    for each in children:
         is_namespace = each.ok and (each.reply.xdata or {}).get(key) and not _id_of(members, each)
         if is_namespace and not await is_empty(each.child, members.own_call()):
             raise problems.as_error(
@@ -542,50 +555,70 @@ def _id_of(members: Members, outcome: Outcome[LookedUp]) -> str:
     return bytes(raw).hex() if isinstance(raw, (bytes, bytearray, memoryview)) else ""
 
 
-async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], IdComparison]:
+async def _update_disk_list(members: Members, roots: Roots) -> tuple[list[Disk], IdComparison]:
     """Update the disk list, and assign ids to new children.
 
     The id is written to the child before the list is updated: a child whose id is not in the list is treated as new
     again. A child that cannot store an id, such as a read-only one, is active without one.
     """
     known, found, generations = roots.known, roots.found, roots.generations
-    comparison = compare_ids(known or (), found)
-    if known is None and len(found) < len(members.children):
+    is_new_pool, listed = known is None, known or ()
+    comparison = compare_ids(listed, found)
+    if is_new_pool and len(found) < len(members.children):
         return [], IdComparison({}, {}, [])
-    for disk in known or ():
-        name = comparison.renamed.get(disk.id)
-        if name is not None and await is_single_replica(members, members.by_name[name]):
-            comparison.quarantined[name] = Quarantine(Cause.SINGLE_REPLICA, disk.name)
-            del comparison.renamed[disk.id]
-    copies = await sibling_replicas(members, comparison.new) if comparison.new else {}
-    comparison.quarantined |= {name: Quarantine(Cause.SAME_MIRROR, other) for name, other in copies.items()}
-    if known is None and copies:  # an id on one of them would make the mirror's replicas differ
+    has_siblings = await _quarantine_replicas(members, listed, comparison)
+    if is_new_pool and has_siblings:  # an id on one of them would make the mirror's replicas differ
         return [], comparison
-    awaited = {disk.name for disk in known or () if disk.id and disk.id not in found.values()} - members.by_name.keys()
-    for name in comparison.new:  # a mirror that is to inherit a disk's id must not get a new one
-        if not found[name] and any(copy.name in awaited for copy in members.by_name[name].children):
-            comparison.quarantined.setdefault(name, Quarantine(Cause.BLANK))
-    unmounted = await _unmounted(members, comparison.new, known, found)
-    comparison.quarantined.update(dict.fromkeys(unmounted, Quarantine(Cause.BLANK)))
-    is_rebuilt = roots.is_namespace_older or (known is None and any(found.values()))
-    if is_rebuilt:
-        used = [members.by_name[name] for name, id in found.items() if id and name not in comparison.quarantined]
-        find_older(members, {child: roots.numbers[child.name] for child in used})
-        with suppress(OSError):
-            generations = await start_generation_ahead(members, max(generations.own, *roots.numbers.values()), used)
-    disks = [attrs.evolve(disk, name=comparison.renamed.get(disk.id, disk.name)) for disk in known or () if disk.id]
+    unmounted = await _quarantine_blank(members, roots, comparison)
+    if roots.is_rebuilt:
+        generations = await _restart_generations(members, roots, comparison.quarantined)
+    disks = [attrs.evolve(disk, name=comparison.renamed.get(disk.id, disk.name)) for disk in listed if disk.id]
     disks += [Disk("", name) for name in unmounted]
     for name in comparison.new:
         if name not in comparison.quarantined:
             with suppress(OSError):
-                if not is_rebuilt and not generations.of(found[name]) <= roots.numbers[name] <= generations.own:
+                is_current = generations.of(found[name]) <= roots.numbers[name] <= generations.own
+                if not roots.is_rebuilt and not is_current:
                     await _catch_up(members, name, generations)
                 disks.append(Disk(found[name] or await _give_id(members, name), name))
     if disks != known:
         with suppress(OSError):
-            await _admit(members, [disk for disk in disks if disk.id and disk.name in comparison.new], known is None)
+            await _admit(members, [disk for disk in disks if disk.id and disk.name in comparison.new], is_new_pool)
             await _write(members, disks)
     return disks, comparison
+
+
+async def _quarantine_replicas(members: Members, known: Sequence[Disk], comparison: IdComparison) -> bool:
+    """Quarantine the renamed and new children that are replicas of a mirror. Return whether two share a mirror."""
+    for disk in known:
+        name = comparison.renamed.get(disk.id)
+        if name is not None and await is_single_replica(members, members.by_name[name]):
+            comparison.quarantined[name] = Quarantine(Cause.SINGLE_REPLICA, disk.name)
+            del comparison.renamed[disk.id]
+    siblings = await sibling_replicas(members, comparison.new) if comparison.new else {}
+    comparison.quarantined |= {name: Quarantine(Cause.SAME_MIRROR, other) for name, other in siblings.items()}
+    return bool(siblings)
+
+
+async def _quarantine_blank(members: Members, roots: Roots, comparison: IdComparison) -> list[str]:
+    """Quarantine the new children that are waiting for a disk. Return those that are taken to be unmounted."""
+    known, found = roots.known, roots.found
+    awaited = {disk.name for disk in known or () if disk.id and disk.id not in found.values()} - members.by_name.keys()
+    for name in comparison.new:  # a mirror that is to inherit a disk's id must not get a new one
+        if not found[name] and any(replica.name in awaited for replica in members.by_name[name].children):
+            comparison.quarantined.setdefault(name, Quarantine(Cause.BLANK))
+    unmounted = await _unmounted(members, comparison.new, known, found)
+    comparison.quarantined.update(dict.fromkeys(unmounted, Quarantine(Cause.BLANK)))
+    return unmounted
+
+
+async def _restart_generations(members: Members, roots: Roots, quarantined: Collection[str]) -> Generations:
+    """Note which disks may be outdated, and start a rebuilt namespace at a generation ahead of all disks."""
+    used = [members.by_name[name] for name, id in roots.found.items() if id and name not in quarantined]
+    find_older(members, {child: roots.numbers[child.name] for child in used})
+    with suppress(OSError):
+        return await start_generation_ahead(members, max(roots.generations.own, *roots.numbers.values()), used)
+    return roots.generations
 
 
 async def _admit(members: Members, disks: Sequence[Disk], is_new_pool: bool) -> None:

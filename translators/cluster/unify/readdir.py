@@ -80,10 +80,11 @@ async def readdirp(members: Members, call: Call, fd: Fd, size: int, offset: int)
         for entry, answers in asked:
             await _take(entry, answers)
     leases = {child: members.leases.known_since(child, since) for child in set(recorded.values())}
-    for entry in page.entries if recorded else ():
-        if entry.iatt is not None and (data_child := recorded.get(entry.iatt.gfid)) is not None:
-            state = members.inodes[entry.iatt.gfid]
-            state.lease, state.only_listed = leases[data_child], True
+    if recorded:
+        for entry in page.entries:
+            if entry.iatt is not None and (data_child := recorded.get(entry.iatt.gfid)) is not None:
+                state = members.inodes[entry.iatt.gfid]
+                state.lease, state.only_listed = leases[data_child], True
     return page
 
 

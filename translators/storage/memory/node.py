@@ -277,24 +277,26 @@ class MemoryNode(Leaf, Diagnosable, BrickEndpoint):
                     found |= shown(call, inode, matching(inode.xattrs, key))
             elif key == "list-xattr":
                 found |= shown(call, inode, inode.xattrs)
-            elif key == STRICT_KEY:
-                found[key] = self.store.copy_state(inode, name).pack()
-            elif key == DRIFT_KEY:
-                if (drift := self._stamps.drift(inode.gfid, inode)) is not None:
-                    found[key] = drift
-            elif key == COUNT_KEY:
-                if value == COUNT_VALUE:
-                    found[key] = len(self.store.index[XATTROP])
-            elif key == CONTENT_KEY:
-                wanted = inode.is_file and isinstance(value, int) and inode.contents.size <= value
-                if wanted and permissions.allows(call, inode, permissions.READ):
-                    found[key] = inode.contents.read(0, inode.contents.size)
-            elif key.startswith("glusterfs."):
-                place = None if parent is None else (parent.gfid, name)
-                count = self._count(inode.gfid, key, value, inode.open_fds, place)
-                if count is not None:
-                    found[key] = count
+            elif (computed := self._computed_value(call, inode, parent, name, key, value)) is not None:
+                found[key] = computed
         return found or None
+
+    def _computed_value(self, call: Call, inode: Inode, parent: Inode | None, name: bytes, key: str, value: Any) -> Any:
+        """Return the reply to an xdata key that is not a stored xattr, or None. `value` is that of the request."""
+        if key == STRICT_KEY:
+            return self.store.copy_state(inode, name).pack()
+        if key == DRIFT_KEY:
+            return self._stamps.drift(inode.gfid, inode)
+        if key == COUNT_KEY:
+            return len(self.store.index[XATTROP]) if value == COUNT_VALUE else None
+        if key == CONTENT_KEY:
+            fits = inode.is_file and isinstance(value, int) and inode.contents.size <= value
+            is_sent = fits and permissions.allows(call, inode, permissions.READ)
+            return inode.contents.read(0, inode.contents.size) if is_sent else None
+        if key.startswith("glusterfs."):
+            place = None if parent is None else (parent.gfid, name)
+            return self._count(inode.gfid, key, value, inode.open_fds, place)
+        return None
 
 
 def shown(call: Call, inode: Inode, xattrs: dict[str, bytes], by_name: bool = False) -> dict[str, bytes]:

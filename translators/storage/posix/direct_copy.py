@@ -122,8 +122,9 @@ class PosixCopySession(CopySession):
 
     def discard_staged(self) -> None:
         staged, self._staged = self._staged, {}
-        for gfid in staged if self.is_valid else ():
-            self._discard(gfid)
+        if self.is_valid:
+            for gfid in staged:
+                self._discard(gfid)
 
     def _discard(self, gfid: Gfid) -> None:
         """Remove a staged file unless it has a name. If this fails, the next `mknod` of its gfid removes it."""

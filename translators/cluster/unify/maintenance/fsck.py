@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from time import localtime, strftime
+from typing import NamedTuple
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, Entry, Fd, Gfid, Iatt, Loc, State, Translator, fan_out
 from volgraph.graph._attrs import define, field
@@ -92,6 +93,35 @@ class _Stopped(Exception):
     """The caller of a check was cancelled."""
 
 
+class _NamespaceEntry(NamedTuple):
+    iatt: Iatt
+    location: LocationRecord | None
+
+
+class _MissingName(NamedTuple):
+    """A name that a file has in the namespace, but on no child."""
+
+    loc: Loc
+    path: bytes
+    location: LocationRecord | None
+
+
+class _ChildName(NamedTuple):
+    """A name on one child."""
+
+    child: Translator
+    loc: Loc
+    path: bytes
+
+
+class _RolledBack(NamedTuple):
+    """A file that is older on its child than its location record."""
+
+    loc: Loc
+    location: LocationRecord
+    data_child: Translator
+
+
 @define
 class ConsistencyCheck:
     """One consistency check of the volume. Only objects at or under the path `below` are adopted and reported."""
@@ -113,15 +143,15 @@ class ConsistencyCheck:
     The caller has yet to restore these files, so the volume keeps reporting that files may be lost.
     """
     found: list[Finding] = field(factory=list)
-    _missing: dict[Gfid, list[tuple[Loc, bytes, LocationRecord | None]]] = field(factory=dict)
-    """Files that no child has under the right name, with the loc, path and location record for each such name."""
+    _missing: dict[Gfid, list[_MissingName]] = field(factory=dict)
+    """Files that no child has under the right name."""
     _has_corruption: bool = False
     """The file system of a child has reported a corrupt entry."""
     _too_few: int = 0
     """Number of files with too few replicas."""
-    _elsewhere: dict[Gfid, list[tuple[Translator, Loc, bytes]]] = field(factory=dict)
-    """Files that a child has under another name than the namespace, with the child, loc and path."""
-    _older: dict[Gfid, tuple[Loc, LocationRecord, Translator]] = field(factory=dict)
+    _elsewhere: dict[Gfid, list[_ChildName]] = field(factory=dict)
+    """Files that a child has under another name than the namespace."""
+    _older: dict[Gfid, _RolledBack] = field(factory=dict)
     """Rolled-back files. Their records are updated last, as a heal that is killed earlier has not reported them."""
     _replaced: set[Gfid] = field(factory=set)
     """Files that were replaced out of band, where the replacement was not adopted because `change` is false."""
@@ -184,11 +214,13 @@ class ConsistencyCheck:
         await self._fix_missing_files()
         await self._adopt_extra_links()
         await self._update_status_flags()
-        for gfid, (loc, location, data_child) in self._older.items() if self.change else ():
+        if not self.change:
+            return self.found
+        for gfid, (loc, location, data_child) in self._older.items():
             await checkpoint()
             with suppress(OSError):
                 await self._update_location(gfid, loc, location, data_child)
-        if self.change and self.below == b"/":
+        if self.below == b"/":
             await free_nameless(members, self._step)
         return self.found
 
@@ -267,33 +299,41 @@ class ConsistencyCheck:
                     if iatt.is_dir:
                         self._misplaced.found[child, iatt.gfid] = loc
                     elif iatt.gfid in self._missing:
-                        self._elsewhere.setdefault(iatt.gfid, []).append((child, loc, b"/lost+found/" + loc.name))
+                        self._elsewhere.setdefault(iatt.gfid, []).append(
+                            _ChildName(child, loc, b"/lost+found/" + loc.name)
+                        )
 
     async def _update_status_flags(self) -> None:
         """Set or clear the flags that `status` reports, according to the findings."""
         members = self.members
-        all_here = not members.children_offline and not any(map(staleness, members.children))
-        is_complete = self.change and self.below == b"/" and all_here and self.spares is None
+        all_current = not members.children_offline and not any(map(staleness, members.children))
+        is_complete = self.change and self.below == b"/" and all_current and self.spares is None
         kinds = {each.kind for each in self.found}
         if self._too_few:
             self._report("few", self.below, note=f"{self._too_few:,}")
-        if self.change and (self._too_few or (is_complete and "failed" not in kinds)):
-            with suppress(OSError):
-                await note_too_few_copies(members, bool(self._too_few))
-        if self.change and self._has_corruption:
-            with suppress(OSError):
-                await note_lost(members)
-        if is_complete and kinds.isdisjoint(("lost", "failed")):
-            with suppress(OSError):
-                await clear_lost(members)
-        if self.change and ("double" in kinds or (is_complete and "failed" not in kinds)):
-            with suppress(OSError):
-                await note_duplicates(members, "double" in kinds)
-        only_this_run = self.adopt and all_here and not (self._resumes or self._unadopted)
+        if self.change:
+            await self._update_file_flags(kinds, is_complete and "failed" not in kinds)
+        only_this_run = self.adopt and all_current and not (self._resumes or self._unadopted)
         covers_adoption = only_this_run or (is_complete and not members.left_out and (self.adopt or self._resumes))
         if covers_adoption and kinds.isdisjoint(("stray", "failed")):
             with suppress(OSError):
                 await clear_adoption(members, self._unadopted)
+
+    async def _update_file_flags(self, kinds: Collection[str], checked_all: bool) -> None:
+        """Set the flags for under-replicated, lost and duplicate files. Clear them only if all files were checked."""
+        members = self.members
+        if self._too_few or checked_all:
+            with suppress(OSError):
+                await note_too_few_copies(members, bool(self._too_few))
+        if self._has_corruption:
+            with suppress(OSError):
+                await note_lost(members)
+        if checked_all and "lost" not in kinds:
+            with suppress(OSError):
+                await clear_lost(members)
+        if "double" in kinds or checked_all:
+            with suppress(OSError):
+                await note_duplicates(members, "double" in kinds)
 
     async def _begin_adoption(self, is_new: bool) -> None:
         """Flag the adoption as unfinished, and restrict the root before the first name appears in it."""
@@ -418,17 +458,18 @@ class ConsistencyCheck:
         adopted before the split, a write to one would change both.
         """
         entries = await entries_of(child, self.members.own_call(), directory, True)
-        for entry in entries if self.change and child.below else ():
-            if entry.iatt is None and entry.kind != DIRECTORY:
-                await self._step()
-                with suppress(OSError):
-                    entry.iatt = (await child.lookup(Call(), Loc(parent=directory, name=entry.name))).iatt
-                    entry.gfid = entry.iatt.gfid
+        if self.change and child.below:
+            for entry in entries:
+                if entry.iatt is None and entry.kind != DIRECTORY:
+                    await self._step()
+                    with suppress(OSError):
+                        entry.iatt = (await child.lookup(Call(), Loc(parent=directory, name=entry.name))).iatt
+                        entry.gfid = entry.iatt.gfid
         return {each.name: each for each in entries}
 
-    async def _names(self, directory: Gfid) -> dict[bytes, tuple[Iatt, LocationRecord | None]]:
+    async def _names(self, directory: Gfid) -> dict[bytes, _NamespaceEntry]:
         """Return the attributes and location record of each namespace entry in a directory, by name."""
-        members, found = self.members, dict[bytes, tuple[Iatt, LocationRecord | None]]()
+        members, found = self.members, dict[bytes, _NamespaceEntry]()
         for entry in await entries_of(members.namespace, members.own_call(), directory):
             await self._step()
             loc = Loc(parent=directory, name=entry.name)
@@ -440,7 +481,7 @@ class ConsistencyCheck:
                 if error.errno == errno.ENOENT or (error.errno in NOT_OURS and is_lost_and_found(loc)):
                     continue
                 raise
-            found[entry.name] = reply.iatt, LocationRecord.of(members, reply)
+            found[entry.name] = _NamespaceEntry(reply.iatt, LocationRecord.of(members, reply))
         return found
 
     async def _check_file(
@@ -456,33 +497,43 @@ class ConsistencyCheck:
         if recorded is not None and recorded not in data_children and await self._link_on_recorded(loc, iatt, recorded):
             data_children = [recorded, *data_children]
         if len(data_children) > 1:
-            addresses_journal = self._is_wanted(path) or iatt.gfid in self._decided
-            decided = [child for child in data_children if child.name == self.keep and addresses_journal]
-            if decided and iatt.nlink > 1:
-                self._decided.add(iatt.gfid)
-            kept = (decided or [child for child in data_children if child is recorded] or data_children)[0]
-            await self._resolve_duplicates(loc, path, iatt.gfid, kept, data_children, bool(decided))
+            chosen = self._chosen_by_operator(path, iatt, data_children)
+            default = recorded if recorded is not None and recorded in data_children else data_children[0]
+            await self._resolve_duplicates(loc, path, iatt.gfid, chosen or default, data_children, chosen is not None)
         elif data_children:
-            held = (await data_children[0].lookup(members.own_call(), loc)).iatt
-            if held.gfid != iatt.gfid:
-                return  # a client has replaced it
-            if self.change and self._resumes and mode_and_owner(held) != mode_and_owner(iatt):
-                await self._finish_entry(iatt, data_children[0])
-            if location is not None and location.mtime_ns != held.mtime_ns:  # a client may have set the mtime
-                location = await location_of(members, iatt.gfid)
-            await self._note_not_empty(data_children[0])
-            if self.has_too_few is not None and held.is_file and self._is_wanted(path):
-                self._too_few += self.has_too_few(data_children[0], loc.name)
-            if self._is_rolled_back(loc, path, location, data_children[0], held):
-                return
-            if self.change and (
-                location is None
-                or recorded is not data_children[0]
-                or (location.size, location.mtime_ns) != (held.size, held.mtime_ns)
-            ):
-                await self._update_location(iatt.gfid, loc, location, data_children[0])
+            await self._check_only_copy(_ChildName(data_children[0], loc, path), iatt, location, recorded)
         elif not members.children_offline:
-            self._missing.setdefault(iatt.gfid, []).append((loc, path, location))
+            self._missing.setdefault(iatt.gfid, []).append(_MissingName(loc, path, location))
+
+    def _chosen_by_operator(self, path: bytes, iatt: Iatt, data_children: Sequence[Translator]) -> Translator | None:
+        """Return the child whose version of a duplicate the operator keeps, and note that for its other names."""
+        if not self._is_wanted(path) and iatt.gfid not in self._decided:
+            return None
+        chosen = next((child for child in data_children if child.name == self.keep), None)
+        if chosen is not None and iatt.nlink > 1:
+            self._decided.add(iatt.gfid)
+        return chosen
+
+    async def _check_only_copy(
+        self, name: _ChildName, iatt: Iatt, location: LocationRecord | None, recorded: Translator | None
+    ) -> None:
+        """Compare a file that is on one child with its namespace entry, and update the location record."""
+        members, (child, loc, path) = self.members, name
+        held = (await child.lookup(members.own_call(), loc)).iatt
+        if held.gfid != iatt.gfid:
+            return  # a client has replaced it
+        if self.change and self._resumes and mode_and_owner(held) != mode_and_owner(iatt):
+            await self._finish_entry(iatt, child)
+        if location is not None and location.mtime_ns != held.mtime_ns:  # a client may have set the mtime
+            location = await location_of(members, iatt.gfid)
+        await self._note_not_empty(child)
+        if self.has_too_few is not None and held.is_file and self._is_wanted(path):
+            self._too_few += self.has_too_few(child, loc.name)
+        if self._is_rolled_back(loc, path, location, child, held):
+            return
+        is_same_version = location is not None and (location.size, location.mtime_ns) == (held.size, held.mtime_ns)
+        if self.change and not (recorded is child and is_same_version):
+            await self._update_location(iatt.gfid, loc, location, child)
 
     async def _finish_entry(self, entry: Iatt, data_child: Translator) -> None:
         """Give a file's namespace entry its permissions, if an adoption was killed right after creating it."""
@@ -495,7 +546,7 @@ class ConsistencyCheck:
         if location is None or not location.outdates(held, data_child, self.members.disk_of(data_child)):
             return False
         self._report("older", path, (data_child,), f"{_version(held)}; the volume had {_version(location)}")
-        self._older[held.gfid] = loc, location, data_child
+        self._older[held.gfid] = _RolledBack(loc, location, data_child)
         return True
 
     async def _note_not_empty(self, data_child: Translator) -> None:
@@ -570,49 +621,63 @@ class ConsistencyCheck:
         self,
         directory: Gfid,
         path: bytes,
-        names: dict[bytes, tuple[Iatt, LocationRecord | None]],
+        names: dict[bytes, _NamespaceEntry],
         there: dict[Translator, dict[bytes, Entry]],
     ) -> bool:
         """Report or adopt the orphans in one directory. Return whether any was adopted."""
         adopted = False
         for child, name, entry in in_adoption_order(self.members, there):
-            known, gfid = names.get(name), _gfid(entry)
-            if known is not None and (
-                known[0].gfid == gfid or (known[0].is_dir and entry.kind == DIRECTORY and not gfid)
-            ):
+            known = names[name].iatt if name in names else None
+            if known is not None and _is_same_object(entry, known):
                 continue
-            loc, at = Loc(parent=directory, name=name), _inside(path, name)
+            loc = Loc(parent=directory, name=name)
             if loc == STAGING or (known is None and is_lost_and_found(loc)):
                 continue
             count_entries()
             await self._step()
-            if gfid and not self.members.is_unadopted(child) and not await self._is_orphan(child, loc):
-                continue
-            if entry.iatt is None and (code := await unreadable_errno(self.members, child, loc)):
-                is_mount_point = known is None and code == errno.EXDEV
-                self._has_corruption |= code in DAMAGED and self._is_wanted(at)
-                self._report("skipped" if is_mount_point else "failed", at, (child,), UNREADABLE[code])
-                continue
-            if known is not None and entry.iatt is None and await self._is_listed_without_attrs(child, loc, known[0]):
-                continue
-            if known is not None and known[0].is_file and await self._adopt_if_replaced(child, loc, at, known[0].gfid):
-                adopted = adopted or self.change
-            elif gfid and await is_at(self.members, self.members.namespace, gfid, Loc(gfid)):
-                if entry.kind == DIRECTORY:
-                    self._misplaced.found[child, gfid] = loc
-                else:
-                    self._elsewhere.setdefault(gfid, []).append((child, loc, at))
-            elif self._is_wanted(at) and (self.adopt or self._adopts_unasked(child, name)):
-                adopt = adopt_directory if entry.kind == DIRECTORY else adopt_file
-                try:
-                    self._report("adopted", at, (child,), await adopt(self.members, child, loc))
-                    adopted = True
-                except OSError as error:
-                    if error.errno not in ABSENT or await self._is_orphan(child, loc):
-                        self._report("failed", at, (child,), str(error))
-            elif await self._is_orphan(child, loc):
-                self._report("stray", at, (child,), "another object has this name" if known is not None else "")
+            orphan = _ChildName(child, loc, _inside(path, name))
+            if await self._confirm_orphan(orphan, entry, known):
+                adopted |= await self._handle_orphan(orphan, entry, known)
         return adopted
+
+    async def _confirm_orphan(self, orphan: _ChildName, entry: Entry, known: Iatt | None) -> bool:
+        """Return whether a listed entry is a readable orphan, and report an unreadable one.
+
+        `known` is the object that has this name in the namespace.
+        """
+        child, loc, path = orphan
+        if _gfid(entry) and not self.members.is_unadopted(child):
+            return await self._is_orphan(child, loc)
+        if entry.iatt is not None:
+            return True
+        if code := await unreadable_errno(self.members, child, loc):
+            is_mount_point = known is None and code == errno.EXDEV
+            self._has_corruption |= code in DAMAGED and self._is_wanted(path)
+            self._report("skipped" if is_mount_point else "failed", path, (child,), UNREADABLE[code])
+            return False
+        return known is None or not await self._is_listed_without_attrs(child, loc, known)
+
+    async def _handle_orphan(self, orphan: _ChildName, entry: Entry, known: Iatt | None) -> bool:
+        """Adopt or report an orphan, or note it as another name of a known object. Return whether it was adopted."""
+        (child, loc, path), gfid = orphan, _gfid(entry)
+        if known is not None and known.is_file and await self._adopt_if_replaced(child, loc, path, known.gfid):
+            return self.change
+        if gfid and await is_at(self.members, self.members.namespace, gfid, Loc(gfid)):
+            if entry.kind == DIRECTORY:
+                self._misplaced.found[child, gfid] = loc
+            else:
+                self._elsewhere.setdefault(gfid, []).append(orphan)
+        elif self._is_wanted(path) and (self.adopt or self._adopts_unasked(child, loc.name)):
+            adopt = adopt_directory if entry.kind == DIRECTORY else adopt_file
+            try:
+                self._report("adopted", path, (child,), await adopt(self.members, child, loc))
+                return True
+            except OSError as error:
+                if error.errno not in ABSENT or await self._is_orphan(child, loc):
+                    self._report("failed", path, (child,), str(error))
+        elif await self._is_orphan(child, loc):
+            self._report("stray", path, (child,), "another object has this name" if known is not None else "")
+        return False
 
     def _adopts_unasked(self, child: Translator, name: bytes) -> bool:
         return self.change and is_conflict_copy(name) and not self.members.is_unadopted(child)
@@ -660,34 +725,37 @@ class ConsistencyCheck:
         for gfid, (loc, path, location) in ((gfid, each) for gfid, names in self._missing.items() for each in names):
             await self._step()
             with suppress(OSError):  # a client has removed it meanwhile
-                for child, old, _ in self._elsewhere.get(gfid, ()) if self.change else ():
-                    await self._move(child, gfid, old, loc, path, location)
+                if self.change:
+                    for child, old, _ in self._elsewhere.get(gfid, ()):
+                        await self._move(child, gfid, old, loc, path, location)
                 if self.adopt and self._is_wanted(path) and await self._is_lost(gfid, loc):
                     await self._relink(gfid, loc, path, location)
                 if await self._is_lost(gfid, loc):
-                    note = "" if location is None else f"{location.size:,} bytes"
-                    if self.members.left_out:
-                        note = (
-                            f"perhaps on {' or '.join(sorted(self.members.left_out))}, which is missing from the spec"
-                        )
-                    if self.change or self.discard:
-                        with suppress(OSError):
-                            await note_lost(self.members)
-                    may_go = self.discard and self._is_wanted(path)
-                    spares = await self.spares(gfid, loc) if may_go and self.spares is not None else {}
-                    if not may_go or (self.spares is not None and not spares):
-                        self._report("lost", path, note=note)
-                        continue
-                    try:
-                        if spares:
-                            await self._warn_if_newest(loc, path, spares)
-                        else:
-                            for _, mirror, replica in mirrors_above(self.members.unify):
-                                await mirror.prepare_discard(replica, gfid, loc, path)
-                        if await self._discard(gfid, loc):
-                            self._report("discarded", path, note=note)
-                    except OSError as error:
-                        self._report("failed", path, note=str(error), remedies=remedies_of(error))
+                    await self._handle_lost(gfid, loc, path, location)
+
+    async def _handle_lost(self, gfid: Gfid, loc: Loc, path: bytes, location: LocationRecord | None) -> None:
+        """Report a name of a lost file, or discard it if that was requested."""
+        note = "" if location is None else f"{location.size:,} bytes"
+        if self.members.left_out:
+            note = f"perhaps on {' or '.join(sorted(self.members.left_out))}, which is missing from the spec"
+        if self.change or self.discard:
+            with suppress(OSError):
+                await note_lost(self.members)
+        may_discard = self.discard and self._is_wanted(path)
+        spares = await self.spares(gfid, loc) if may_discard and self.spares is not None else {}
+        if not may_discard or (self.spares is not None and not spares):
+            self._report("lost", path, note=note)
+            return
+        try:
+            if spares:
+                await self._warn_if_newest(loc, path, spares)
+            else:
+                for _, mirror, replica in mirrors_above(self.members.unify):
+                    await mirror.prepare_discard(replica, gfid, loc, path)
+            if await self._discard(gfid, loc):
+                self._report("discarded", path, note=note)
+        except OSError as error:
+            self._report("failed", path, note=str(error), remedies=remedies_of(error))
 
     async def _relink(self, gfid: Gfid, loc: Loc, path: bytes, location: LocationRecord | None) -> None:
         """Relink a file whose name was removed from the disk, by fsck or out of band. Its handle still has the data."""
@@ -722,7 +790,7 @@ class ConsistencyCheck:
                         and (names := self._missing.get(gfid))
                         and not await self._is_named(child, gfid)
                     ):
-                        self._report("failed", names[0][1], (child,), NOT_MOVED)
+                        self._report("failed", names[0].path, (child,), NOT_MOVED)
                         continue
                     if self.adopt and self._is_wanted(path):
                         adopt = adopt_file if data_child is None else adopt_copy
@@ -740,7 +808,7 @@ class ConsistencyCheck:
 
     async def _is_named(self, child: Translator, gfid: Gfid) -> bool:
         """Return whether the child now has the file's missing names. If not, its old name must not be adopted."""
-        return all([await is_at(self.members, child, gfid, loc) for loc, _, _ in self._missing[gfid]])
+        return all([await is_at(self.members, child, gfid, name.loc) for name in self._missing[gfid]])
 
     async def _is_lost(self, gfid: Gfid, loc: Loc) -> bool:
         found = await read_settled(self.members, lambda: find(self.members, self.members.own_call(), loc))
@@ -832,3 +900,9 @@ def _gfid(entry: Entry) -> Gfid | None:
     """Return the entry's gfid, or None for an object that was created out of band and has none yet."""
     gfid = entry.gfid if entry.iatt is None else entry.iatt.gfid
     return None if entry.iatt is None or gfid == NULL_GFID else gfid
+
+
+def _is_same_object(entry: Entry, known: Iatt) -> bool:
+    """Return whether a child's entry is the namespace's object. A directory without a gfid matches any directory."""
+    gfid = _gfid(entry)
+    return known.gfid == gfid or (known.is_dir and entry.kind == DIRECTORY and not gfid)

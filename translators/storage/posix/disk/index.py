@@ -61,12 +61,16 @@ class DiskIndex:
 
     def __attrs_post_init__(self) -> None:
         self.listed = {index: {} for index in (*INDEXES, ENTRY_CHANGES)}
-        for folder in () if self.read_only else (FOLDER, *(_folder(index) for index in INDEXES)):
-            with suppress(FileExistsError):
-                self.disk.mkdir(folder, 0o700, dir_fd=self.fd)
+        if not self.read_only:
+            for folder in (FOLDER, *(_folder(index) for index in INDEXES)):
+                with suppress(FileExistsError):
+                    self.disk.mkdir(folder, 0o700, dir_fd=self.fd)
         for index in INDEXES:
-            with suppress(*[FileNotFoundError] * self.read_only):
+            try:
                 self._read(index)
+            except FileNotFoundError:
+                if not self.read_only:
+                    raise
 
     def _read(self, index: str) -> None:
         folder = self.disk.open(_folder(index), os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=self.fd)

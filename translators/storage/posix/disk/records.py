@@ -144,7 +144,8 @@ class DiskChangeJournal(ChangeJournal):
         except FileNotFoundError:
             pass
         folder = entry.rpartition(b"/")[0]
-        for each in (NAMES, folder) if folder.startswith(NAMES) else (folder,):
+        needed = (NAMES, folder) if folder.startswith(NAMES) else (folder,)
+        for each in needed:
             with suppress(FileExistsError):
                 self.disk.mkdir(each, 0o700, dir_fd=self.fd)
         try:
@@ -207,7 +208,9 @@ def _parsed(text: str) -> Parts:
     for part in text.split(","):
         tags, _, pre_image = part.partition(":")
         copies = [tags[at : at + TAG_LENGTH] for at in range(0, len(tags), TAG_LENGTH)]
-        for copy in copies if copies and all(map(is_replica_tag, copies)) else (ALL_REPLICAS,):
+        if not copies or not all(map(is_replica_tag, copies)):
+            copies = [ALL_REPLICAS]
+        for copy in copies:
             found[copy] = PreImage.from_text(pre_image)
     return found
 

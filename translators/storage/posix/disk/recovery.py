@@ -50,10 +50,11 @@ def sweep(brick: Brick) -> Iterator[None]:
                 _check_row(brick, gfid)
         last = known[-1]
         yield
-    for gfid in () if brick.index.listed[XATTROP] else brick.missed.files():
-        with suppress(PermissionError):
-            _check_row(brick, gfid)
-        yield
+    if not brick.index.listed[XATTROP]:
+        for gfid in brick.missed.files():
+            with suppress(PermissionError):
+                _check_row(brick, gfid)
+            yield
     brick.owner.swept = True
 
 
@@ -113,7 +114,9 @@ def _handles(brick: Brick, start: Gfid = NULL_GFID) -> Iterator[Gfid | None]:
     """Yield the gfid of every handle from the handle directory of `start` on, and None after each slice."""
     first = handle_name(start)[:5]
     for outer in _subdirectories(brick, b"."):
-        for inner in _subdirectories(brick, outer) if outer >= first[:2] else ():
+        if outer < first[:2]:
+            continue
+        for inner in _subdirectories(brick, outer):
             if outer + b"/" + inner < first:
                 continue
             with _listed(brick, outer + b"/" + inner) as names:

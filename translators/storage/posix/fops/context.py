@@ -86,9 +86,10 @@ class ObjectResolver:
     def recount_links(self, gfid: Gfid) -> None:
         """Correct the link count that a file's fds report, after it has entered or left parking."""
         brick = self.node.brick
-        for slot in self.open_slots if gfid in brick.opens else ():
-            if slot.gfid == gfid and slot.hidden:
-                slot.hidden = brick.parking.hidden_links(gfid)
+        if gfid in brick.opens:
+            for slot in self.open_slots:
+                if slot.gfid == gfid and slot.hidden:
+                    slot.hidden = brick.parking.hidden_links(gfid)
 
     def check_unopened(self, fd: Fd) -> None:
         if self.node in fd.slots:
