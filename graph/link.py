@@ -6,7 +6,7 @@ All problems are reported together in one `SpecError`. `check` validates a graph
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word
 from volgraph.volspec.errors import PROBLEMS_MAX
@@ -55,11 +55,19 @@ def problems_of(node: Translator, known: Mapping[Translator, Capabilities]) -> I
             )
 
 
-def shared_volumes(nodes: Sequence[Translator]) -> Iterator[tuple[Translator, Translator, str, str]]:
+class SharedVolume(NamedTuple):
+    """A volume that has two exclusive owners. `parent` is the node that adds the second."""
+
+    parent: Translator
+    volume: Translator
+    message: str
+    hint: str
+
+
+def shared_volumes(nodes: Sequence[Translator]) -> Iterator[SharedVolume]:
     """Find volumes that two `exclusive` nodes share. `nodes` come children first, as a graph has them.
 
-    Yield the parent that adds the second owner, the shared volume, a message and a hint. Volumes below a shared one
-    are not reported again.
+    Volumes below a shared one are not reported again.
     """
     owners: dict[Translator, Translator] = {}  # the nearest exclusive node above each node
     for parent in reversed(nodes):
@@ -73,7 +81,8 @@ def shared_volumes(nodes: Sequence[Translator]) -> Iterator[tuple[Translator, Tr
                 message = (
                     f"'{child.name}' is below both '{one}' and '{other}', which would overwrite each other's state"
                 )
-                yield parent, child, message, f"give '{owner.name}' a volume of its own in place of '{child.name}'"
+                hint = f"give '{owner.name}' a volume of its own in place of '{child.name}'"
+                yield SharedVolume(parent, child, message, hint)
 
 
 def children_allowed(cls: type[Translator]) -> str:
@@ -109,7 +118,7 @@ def check(graph: Graph) -> None:
             message = f"{node.type_name} does not take {len(node.children)} children"
             found.append((node, message, f"it takes {children_allowed(type(node))}"))
         found += [(node, message, hint) for _, message, hint in problems_of(node, known)]
-    found += [(parent, message, hint) for parent, _, message, hint in shared_volumes(graph.nodes)]
+    found += [(each.parent, each.message, each.hint) for each in shared_volumes(graph.nodes)]
     if found:
         raise SpecError(Problem(message, "<python>", None, node.name, hint) for node, message, hint in found)
 

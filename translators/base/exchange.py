@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import CoroutineType
-from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
+from typing import Any, ClassVar, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 import anyio
 import attrs
@@ -132,6 +132,14 @@ class SavedListing:
         return Entries(page, index + len(page) == len(self.entries) and not self.error)
 
 
+class _LastPage(NamedTuple):
+    """A readdir call and its reply."""
+
+    call: Call
+    offset: int
+    page: Entries
+
+
 @attrs.define(eq=False, repr=False, on_setattr=attrs.setters.NO_OP)
 class Exchange(Translator):
     """Forwards every fop to the current child, and tracks the calls in flight, the open fds and the fcntl locks."""
@@ -153,8 +161,8 @@ class Exchange(Translator):
     _lost: dict[Fd, int] = attrs.field(init=False, factory=dict)
     """The fds that are not open on the child, with the errno that their callers get. ENOTCONN is retried on use."""
     _reopening: anyio.Lock = attrs.field(init=False, factory=anyio.Lock)
-    _listings: dict[Fd, tuple[Call, int, Entries]] = attrs.field(init=False, factory=dict)
-    """The caller, offset and reply of each fd's last readdir. The caller may continue after any entry of that page."""
+    _listings: dict[Fd, _LastPage] = attrs.field(init=False, factory=dict)
+    """Each fd's last readdir. The caller may continue after any entry of that page."""
     _saved: dict[Fd, SavedListing] = attrs.field(init=False, factory=dict)
     """The directory fds whose offsets are those of an earlier child. They are served from here until they rewind."""
     _write_errors: dict[Fd, OSError] = attrs.field(init=False, factory=dict)
@@ -215,7 +223,7 @@ class Exchange(Translator):
         def record(page: Entries) -> Entries:
             if fd in self._fds:
                 self._saved.pop(fd, None)
-                self._listings[fd] = call, offset, page
+                self._listings[fd] = _LastPage(call, offset, page)
             return page
 
         async def record_later() -> Entries:

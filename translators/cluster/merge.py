@@ -12,6 +12,7 @@ import stat
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from itertools import permutations
+from typing import NamedTuple
 
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, NewAttributes, Translator
 from volgraph.graph.helpers import NO_FILES, entries_of
@@ -45,6 +46,16 @@ def require_mergeable(path: str, found: Mapping[str, Access], volume: str = "") 
             )
 
 
+class _ModeChange(NamedTuple):
+    """A planned restriction of one directory."""
+
+    node: Translator
+    path: str
+    gfid: Gfid
+    before: int
+    after: int
+
+
 async def prepare_merge(
     joining: Sequence[Translator],
     call: Call,
@@ -56,7 +67,7 @@ async def prepare_merge(
     `volume` is a replica of the volume that the trees join. It has users, so it is never restricted. Raise EPERM, with
     no mode changed, if that would be necessary, or if owners or ACLs make one directory more open than another.
     """
-    changes = list[tuple[Translator, str, Gfid, int, int]]()
+    changes = list[_ModeChange]()
     async for path, gfids in _common_directories([*([volume] if volume else []), *joining], call):
         progress(path)
         found = {node: await Access.read(node, call, gfid) for node, gfid in gfids.items()}
@@ -65,7 +76,7 @@ async def prepare_merge(
         for node, access in found.items():
             mode = restricted_mode(access.mode, modes)
             if node is not volume and mode != access.mode:
-                changes.append((node, path, gfids[node], access.mode, mode))
+                changes.append(_ModeChange(node, path, gfids[node], access.mode, mode))
     for node, path, gfid, before, mode in changes:
         await checkpoint()
         log.warning("restricting %r on %s from mode %o to %o, to match another replica", path, node.name, before, mode)

@@ -10,7 +10,7 @@ import fnmatch
 import stat as mode_bits
 from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import attrs
 
@@ -66,6 +66,14 @@ class Forgotten:
         raise fail(errno.EBADFD, "the locks held through this fd were lost")
 
 
+class FcntlHolder(NamedTuple):
+    """An owner of fcntl locks on one file."""
+
+    client: str
+    lk_owner: bytes
+    gfid: Gfid
+
+
 @attrs.define(eq=False)
 class Leaf(Translator, LockKeeper):
     """A translator without children that implements every fop itself, including locks."""
@@ -76,8 +84,8 @@ class Leaf(Translator, LockKeeper):
     """Whether a lock's holder is notified when another client wants the lock."""
     notice_delay: float = attrs.field(init=False, default=5.0, repr=False)
     """The minimum interval between contention notices for one lock, in seconds."""
-    _lockers: dict[Fd, set[tuple[str, bytes, Gfid]]] = attrs.field(init=False, factory=dict, repr=False)
-    """The client, lk owner and gfid of the fcntl locks taken through each fd."""
+    _lockers: dict[Fd, set[FcntlHolder]] = attrs.field(init=False, factory=dict, repr=False)
+    """The holders of the fcntl locks taken through each fd."""
 
     children_allowed: ClassVar[tuple[int, int | None]] = (0, 0)
     leaf_capabilities: ClassVar[frozenset[Capability]] = EVERYTHING
@@ -118,7 +126,7 @@ class Leaf(Translator, LockKeeper):
         """
         answer = self.locks.lk(call, gfid, command, flock)
         if opened and command != LockCommand.GET and flock.type != LockType.UNLOCK:
-            self._lockers.setdefault(fd, set()).add((call.client, call.lk_owner, gfid))
+            self._lockers.setdefault(fd, set()).add(FcntlHolder(call.client, call.lk_owner, gfid))
         return answer
 
     def _unlock_fd(self, fd: Fd) -> None:
@@ -126,7 +134,7 @@ class Leaf(Translator, LockKeeper):
         for client, owner, gfid in self._lockers.pop(fd, ()):
             self.locks.abandon(client, owner, gfid)
 
-    def _holders(self) -> dict[Fd, set[tuple[str, bytes, Gfid]]]:
+    def _holders(self) -> dict[Fd, set[FcntlHolder]]:
         """Return the entries of `_lockers` whose locks are still held."""
         holds = self.locks.lk_held
         found = {fd: {each for each in whose if holds(*each)} for fd, whose in self._lockers.items()}

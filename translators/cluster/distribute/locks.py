@@ -10,7 +10,7 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
-from typing import TypeAlias
+from typing import NamedTuple
 
 from volgraph.graph import (
     Acknowledged,
@@ -166,21 +166,34 @@ async def _unlocked(call: Call, lock: Lock) -> None:
 # A lock does not migrate with its file. One left on the old child would block the rebalance forever, as a GlusterFS
 # brick does not remove a locked file.
 
-Owner: TypeAlias = tuple[str, bytes, str, Gfid]
-"""Client, lock owner, domain and gfid."""
-Taken: TypeAlias = tuple[Translator, int, int]
-"""The child, and the start and the length of the range."""
+
+class LockHolder(NamedTuple):
+    """The owner of inode locks on one object, in one domain."""
+
+    client: str
+    lk_owner: bytes
+    domain: str
+    gfid: Gfid
+
+
+class LockedRange(NamedTuple):
+    """A range that is locked, or requested, on one child."""
+
+    child: Translator
+    start: int
+    length: int
 
 
 @define(eq=False)
 class InnerLocks:
-    _taken: dict[Owner, list[Taken]] = field(factory=dict)
+    _taken: dict[LockHolder, list[LockedRange]] = field(factory=dict)
 
     async def take(
         self, child: Translator, call: Call, domain: str, at: Loc, command: LockCommand, flock: Flock
     ) -> Acknowledged:
         """Take a lock on `child`. It is recorded before it is granted, as an unlock may cancel a pending request."""
-        owner, taken = (call.client, call.lk_owner, domain, at.gfid), (child, flock.start, flock.length)
+        owner = LockHolder(call.client, call.lk_owner, domain, at.gfid)
+        taken = LockedRange(child, flock.start, flock.length)
         self._taken.setdefault(owner, []).append(taken)
         try:
             return await child.inodelk(call, domain, at, command, flock)
@@ -192,12 +205,12 @@ class InnerLocks:
 
     async def release(self, call: Call, domain: str, at: Loc | Fd, command: LockCommand, flock: Flock) -> bool:
         """Release locks on the children that granted them. Return False if none is recorded for this owner."""
-        owner = call.client, call.lk_owner, domain, at.gfid
+        owner = LockHolder(call.client, call.lk_owner, domain, at.gfid)
         held = self._taken.get(owner, [])
-        covered = [each for each in held if _covers(flock, *each[1:])]
+        covered = [each for each in held if _covers(flock, each.start, each.length)]
         self._keep(owner, [each for each in held if each not in covered])
         errors = list[OSError]()
-        for child in dict.fromkeys(child for child, _, _ in covered or held):
+        for child in dict.fromkeys(each.child for each in covered or held):
             try:
                 await _unlock_inode(child, call, domain, at, command, flock)
             except OSError as error:
@@ -207,9 +220,9 @@ class InnerLocks:
         return bool(held)
 
     def disconnected(self, client: str) -> None:
-        self._taken = {owner: taken for owner, taken in self._taken.items() if owner[0] != client}
+        self._taken = {owner: taken for owner, taken in self._taken.items() if owner.client != client}
 
-    def _keep(self, owner: Owner, taken: list[Taken]) -> None:
+    def _keep(self, owner: LockHolder, taken: list[LockedRange]) -> None:
         if taken:
             self._taken[owner] = taken
         else:

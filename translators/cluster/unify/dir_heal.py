@@ -11,6 +11,7 @@ import errno
 import stat
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 from volgraph.graph import (
     ROOT_GFID,
@@ -180,6 +181,15 @@ async def heal_missing(members: Members, loc: Loc, entry: Iatt) -> None:
 # cannot be removed, and the child cannot be drained.
 
 
+class MissingDirectory(NamedTuple):
+    """A directory that a child lacks at its place in the namespace."""
+
+    child: Translator
+    gfid: Gfid
+    loc: Loc
+    path: bytes
+
+
 @define
 class MisplacedDirectories:
     """The misplaced directories seen during one walk."""
@@ -187,15 +197,17 @@ class MisplacedDirectories:
     members: Members
     found: dict[tuple[Translator, Gfid], Loc] = field(factory=dict)
     """The actual location of each directory that a child has in another place than the namespace."""
-    wanted: list[tuple[Translator, Gfid, Loc, bytes]] = field(factory=list)
-    """Where children lack directories, with paths. Parents come first, so no directory is moved into itself."""
+    wanted: list[MissingDirectory] = field(factory=list)
+    """Parents come first, so no directory is moved into itself."""
 
     async def move(self, failed: Callable[[bytes, Translator, OSError], object]) -> bool:
         """Move the misplaced directories, and return whether there were any.
 
         If so, another walk may find more, and it recreates the empty directories that were removed to free a name.
         """
-        misplaced = [each for each in self.wanted if each[:2] in self.found and not staleness(each[0])]
+        misplaced = [
+            each for each in self.wanted if (each.child, each.gfid) in self.found and not staleness(each.child)
+        ]
         for child, gfid, new, path in misplaced:
             self.members.inodes[gfid].compared = -1
             try:

@@ -7,6 +7,7 @@ such as removing the old copy of a migrated file, queries the mirror first.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from volgraph.graph import Gfid, State, Translator, children_first
 from volgraph.graph.admin import Replicating, find_all
@@ -56,14 +57,22 @@ def has_too_few(data_child: Translator, wanted_on: Sequence[Translator], name: b
 # --- mirrors above the unify ------------------------------------------------------------------------------------------
 
 
-def mirrors_above(node: Translator) -> Iterator[tuple[Translator, Replicating, Translator]]:
-    """Yield each mirror above a node, nearest first: its node, its implementation, and its replica that has `node`."""
+class MirrorAbove(NamedTuple):
+    """A mirror, and its replica that contains a given node."""
+
+    node: Translator
+    mirror: Replicating
+    replica: Translator
+
+
+def mirrors_above(node: Translator) -> Iterator[MirrorAbove]:
+    """Yield each mirror above a node, nearest first."""
     for parent, mirror in find_all(node.parents, Replicating).items():
-        yield parent, mirror, node
+        yield MirrorAbove(parent, mirror, node)
     for parent in node.parents:
         yield from mirrors_above(parent)
 
 
 def domains_above(node: Translator) -> list[str]:
     """Return the lock domains that the mirrors above a node use for changes and for heals."""
-    return [domain for _, mirror, _ in mirrors_above(node) for domain in mirror.lock_domains()]
+    return [domain for above in mirrors_above(node) for domain in above.mirror.lock_domains()]

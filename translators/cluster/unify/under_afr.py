@@ -129,7 +129,7 @@ async def forget_blame(members: Members, gfid: Gfid) -> None:
 
 async def has_remote_mirror(members: Members) -> bool:
     """Return whether the root has the superblock of a mirror other than those above the pool in this graph."""
-    local = [mirror for _, mirror, _ in mirrors_above(members.unify)]
+    local = [above.mirror for above in mirrors_above(members.unify)]
     keys = (await members.namespace.getxattr(members.own_call(), ROOT_LOC, None)).values
     superblock = [key for key in keys if key.startswith(AFR_PREFIX) and key.endswith(ID_SUFFIX)]
     return any(not any(mirror.owns_xattr(key) for mirror in local) for key in superblock)

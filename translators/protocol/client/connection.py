@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import StrEnum
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import anyio
 
@@ -84,8 +84,15 @@ class Pending(ReplyFuture[Any]):
         self.size = size
 
 
-Request = tuple[Pending, int, Call, bytes, bytes, Buffer]
-"""A queued call: its future, procedure number, `Call`, lock owner, encoded arguments and write data."""
+class QueuedCall(NamedTuple):
+    """A call that waits for the in-flight limits. `body` has the encoded arguments, and `payload` the write data."""
+
+    pending: Pending
+    procedure: int
+    call: Call
+    lk_owner: bytes
+    body: bytes
+    payload: Buffer
 
 
 class Owner(Protocol):
@@ -119,7 +126,7 @@ class Calls:
         self._calls: dict[int, Pending] = {}
         self._late: set[int] = set()
         """The xids of calls that timed out. Their replies may still arrive."""
-        self._waiting: deque[Request] = deque()
+        self._waiting: deque[QueuedCall] = deque()
         self._calls_in_flight = 0
         self._bytes_in_flight = 0
         self._unsent = 0
@@ -287,7 +294,7 @@ class Calls:
     ) -> None:
         """Send a call now, or queue it if other calls are queued or the in-flight limits are reached."""
         if self._waiting or not self._has_capacity(pending):
-            self._waiting.append((pending, procedure, call, owner, body, payload))
+            self._waiting.append(QueuedCall(pending, procedure, call, owner, body, payload))
         else:
             self._send_request(pending, procedure, call, owner, body, payload)
 
@@ -320,9 +327,9 @@ class Calls:
 
     def _send_waiting(self) -> None:
         """Send as many queued calls as the limits allow. Their timeouts start now."""
-        while self._waiting and not self.ended.settled and self._has_capacity(self._waiting[0][0]):
+        while self._waiting and not self.ended.settled and self._has_capacity(self._waiting[0].pending):
             request = self._waiting.popleft()
-            request[0].sent_at = self._now()
+            request.pending.sent_at = self._now()
             self._send_request(*request)
 
     def ask(
@@ -375,7 +382,7 @@ class Calls:
         calls, self._calls = self._calls, {}
         self._owner.connection_ended(self, reason)
         waiting, self._waiting = self._waiting, deque()
-        for pending in (*calls.values(), *(request[0] for request in waiting)):
+        for pending in (*calls.values(), *(request.pending for request in waiting)):
             pending.reject(fail(errno.ENOTCONN, f"{self._owner.name}: {reason}"))
 
     # --- timeouts -----------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Any
+from typing import Any, NamedTuple
 
 from volgraph.graph import Call, EntryLockCommand, Flock, Gfid, Loc, LockCommand, LockType, Translator
 from volgraph.graph._attrs import define, field
@@ -27,7 +27,18 @@ from .connection import Pending
 Send = Callable[[Procedure, Call, Sequence[Any]], None]
 EVERY_TIME = 1 << 30
 """Larger than any real lock count. Subtracting it clears the count."""
-Key = tuple[Any, ...]
+
+
+class LockKey(NamedTuple):
+    """Identifies one of a served client's locks. All fcntl locks of an owner on a file share a key."""
+
+    fop: str
+    gfid: Gfid
+    lk_owner: bytes
+    domain: str = ""
+    name: bytes | None = None
+    start: int = 0
+    length: int = 0
 
 
 @define(eq=False)
@@ -46,7 +57,7 @@ class ForwardedLocks:
     """The forwarded locks of all served clients."""
 
     def __init__(self) -> None:
-        self._by_client: dict[str, dict[Key, ForwardedLock]] = {}
+        self._by_client: dict[str, dict[LockKey, ForwardedLock]] = {}
         self._waiting: dict[str, dict[Pending, ForwardedLock]] = {}
         """Blocked fcntl lock requests, each with the call that withdraws it.
 
@@ -83,7 +94,7 @@ class ForwardedLocks:
 
             pending.when_settled(settled)
 
-    def _released(self, client: str, key: Key, count: int) -> None:
+    def _released(self, client: str, key: LockKey, count: int) -> None:
         locks = self._by_client.get(client, {})
         lock = locks.get(key)
         if lock is None:
@@ -113,7 +124,10 @@ class ForwardedLocks:
         return [
             client
             for client, locks in self._by_client.items()
-            if any(key[:3] == (kind, domain, gfid) and (not name or key[3] in (name, None, b"")) for key in locks)
+            if any(
+                (key.fop, key.domain, key.gfid) == (kind, domain, gfid) and (not name or key.name in (name, None, b""))
+                for key in locks
+            )
         ]
 
     def client_gone(self, client: str, send: Send) -> None:
@@ -130,13 +144,12 @@ class ForwardedLocks:
         self._waiting.clear()
 
 
-def _parse_lock(procedure: Procedure, call: Call, args: Sequence[Any]) -> tuple[Key, ForwardedLock, int]:
+def _parse_lock(procedure: Procedure, call: Call, args: Sequence[Any]) -> tuple[LockKey, ForwardedLock, int]:
     """Return the lock's key, the call that releases it, and the change in its count (negative for an unlock)."""
     call = call.with_xdata(None)
-    key: Key
     if procedure.fop == "lk":
         fd, command, flock = args
-        key = "lk", fd.gfid, call.lk_owner
+        key = LockKey("lk", fd.gfid, call.lk_owner)
         lock = ForwardedLock(procedure, call, (fd, LockCommand.SET, Flock(LockType.UNLOCK)))
         if command == LockCommand.GET:
             return key, lock, 0
@@ -146,12 +159,12 @@ def _parse_lock(procedure: Procedure, call: Call, args: Sequence[Any]) -> tuple[
         return key, lock, -EVERY_TIME if whole else 0  # after a partial unlock, other ranges may still be locked
     if procedure.fop in ("inodelk", "finodelk"):
         domain, where, _, flock = args
-        key = "inodelk", domain, where.gfid, flock.start, flock.length, call.lk_owner
+        key = LockKey("inodelk", where.gfid, call.lk_owner, domain, start=flock.start, length=flock.length)
         unlock = Flock(LockType.UNLOCK, flock.start, flock.length)
         lock = ForwardedLock(BY_FOP["inodelk"], call, (domain, Loc(where.gfid), LockCommand.SET, unlock))
         return key, lock, -1 if flock.type == LockType.UNLOCK else 1
     domain, where, name, command, kind = args
-    key = "entrylk", domain, where.gfid, name, call.lk_owner
+    key = LockKey("entrylk", where.gfid, call.lk_owner, domain, name)
     lock = ForwardedLock(BY_FOP["entrylk"], call, (domain, Loc(where.gfid), name, EntryLockCommand.UNLOCK, kind))
     return key, lock, -1 if command == EntryLockCommand.UNLOCK else 1
 

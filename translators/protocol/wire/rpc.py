@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from functools import lru_cache
 from struct import Struct
+from typing import NamedTuple
 
 from volgraph.graph import Call, ProtocolError
 from volgraph.graph._attrs import define
@@ -154,9 +155,21 @@ def read_credential(header: CallHeader, client: str) -> Call | None:
     return Call(uid, gid, groups, pid, owner, client, None, stamp_ns, flags & ~BRIEF, not flags & BRIEF)
 
 
+class _Credential(NamedTuple):
+    """The caller, as an RPC header describes it."""
+
+    uid: int
+    gid: int
+    groups: tuple[int, ...]
+    pid: int
+    lk_owner: bytes
+    stamp_ns: int
+    flags: int
+
+
 @lru_cache(maxsize=1024)
-def _caller(flavour: int, credential: bytes) -> tuple[int, int, tuple[int, ...], int, bytes, int, int]:
-    """Decode `(uid, gid, groups, pid, lock owner, timestamp, flags)`. Cached, because a client's calls repeat them."""
+def _caller(flavour: int, credential: bytes) -> _Credential:
+    """Decode a credential. Cached, because a client's calls repeat them."""
     reader = Reader(credential)
     stamp_ns = flags = 0
     if flavour == AUTH_V3:
@@ -169,7 +182,7 @@ def _caller(flavour: int, credential: bytes) -> tuple[int, int, tuple[int, ...],
     groups = reader.fixed(_words(count)) if count else ()
     owner = reader.opaque(CREDENTIAL_BYTES_MAX)
     reader.done()
-    return uid, gid, groups, pid, owner, stamp_ns, flags
+    return _Credential(uid, gid, groups, pid, owner, stamp_ns, flags)
 
 
 @lru_cache(maxsize=128)

@@ -11,6 +11,7 @@ import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
+from typing import NamedTuple
 
 import anyio
 
@@ -120,6 +121,14 @@ def _only_forwards(node: Translator) -> bool:
     return all(getattr(type(node), name) is getattr(Translator, name) for name in ("relay", *FOPS))
 
 
+class _ListedName(NamedTuple):
+    """A directory entry, with its attributes if the listing had them."""
+
+    loc: Loc
+    path: bytes
+    iatt: Iatt | None
+
+
 @define
 class Rescue:
     """Copies the files of an offline, read-only child to other children."""
@@ -218,8 +227,8 @@ class Rescue:
                 left.append(Unmoved(path, str(NamesChanged())))
         return left
 
-    async def _names_on(self, node: Translator) -> list[tuple[Loc, bytes, Iatt | None]]:
-        """Return the loc, path and attributes of every entry on a node, with directories before their contents."""
+    async def _names_on(self, node: Translator) -> list[_ListedName]:
+        """Return every entry on a node, with directories before their contents."""
 
         def on_error(directory: Directory, error: OSError) -> None:
             if node is self._disk:
@@ -227,14 +236,14 @@ class Rescue:
             elif error.errno not in ABSENT:
                 raise error
 
-        names = list[tuple[Loc, bytes, Iatt | None]]()
+        names = list[_ListedName]()
         async for directory in TreeWalker(node, self.members.own_call(), on_error=on_error):
             for entry in directory.entries:
                 loc = directory.loc_of(entry.name)
                 if is_hidden(loc) or loc == STAGING or (entry.iatt is None and is_lost_and_found(loc)):
                     directory.subdirectories.pop(entry.name, None)
                 else:
-                    names.append((loc, directory.path_of(entry.name), entry.iatt))
+                    names.append(_ListedName(loc, directory.path_of(entry.name), entry.iatt))
         return names
 
     async def _found(self, gfid: Gfid, path: bytes) -> Found | None:

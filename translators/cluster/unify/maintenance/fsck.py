@@ -45,7 +45,14 @@ from ..backlog import (
     replay_backlog,
     write_location,
 )
-from ..dir_heal import NOT_OURS, UNREADABLE, MisplacedDirectories, lost_and_found_objects, unreadable_errno
+from ..dir_heal import (
+    NOT_OURS,
+    UNREADABLE,
+    MisplacedDirectories,
+    MissingDirectory,
+    lost_and_found_objects,
+    unreadable_errno,
+)
 from ..intents import locked, membership_locked
 from ..locate import find
 from ..members import Members
@@ -436,7 +443,7 @@ class ConsistencyCheck:
             ]
             if iatt.is_dir:
                 lacking = [child for child in members.children_up if child not in data_children]
-                self._misplaced.wanted += [(child, iatt.gfid, loc, at) for child in lacking]
+                self._misplaced.wanted += [MissingDirectory(child, iatt.gfid, loc, at) for child in lacking]
                 if self.change:
                     try:
                         await dir_heal.compare(members, loc, iatt)
@@ -750,8 +757,8 @@ class ConsistencyCheck:
             if spares:
                 await self._warn_if_newest(loc, path, spares)
             else:
-                for _, mirror, replica in mirrors_above(self.members.unify):
-                    await mirror.prepare_discard(replica, gfid, loc, path)
+                for above in mirrors_above(self.members.unify):
+                    await above.mirror.prepare_discard(above.replica, gfid, loc, path)
             if await self._discard(gfid, loc):
                 self._report("discarded", path, note=note)
         except OSError as error:
