@@ -86,7 +86,7 @@ async def test_only_a_change_through_a_mirror_is_stamped(node: Translator, chang
         assert await drift(brick) == (UNCHANGED if change in EMPTYING else CHANGED), "a stamp must not hide the edit"
 
 
-async def test_a_new_file_is_stamped(node: Translator) -> None:
+async def test_new_file_is_stamped_only_if_mirror_creates_it(node: Translator) -> None:
     async with started(node) as brick:
         await brick.mknod(MIRROR.with_xdata({"gfid-req": GFID}), NAME, 0o644, 0, 0)
         assert await drift(brick) == UNCHANGED
@@ -97,7 +97,7 @@ async def test_a_new_file_is_stamped(node: Translator) -> None:
         assert not (await brick.lookup(ASK, NAME)).xdata, "a file that reuses an inode does not inherit its stamp"
 
 
-async def test_an_unstamped_file_is_unknown_until_a_mirror_writes_it(node: Translator) -> None:
+async def test_unstamped_file_has_unknown_drift_until_mirror_writes(node: Translator) -> None:
     async with started(node) as brick:
         await old_file(brick, OTHER)
         assert await drift(brick) is None
@@ -105,7 +105,7 @@ async def test_an_unstamped_file_is_unknown_until_a_mirror_writes_it(node: Trans
         assert await drift(brick) == UNCHANGED
 
 
-async def test_another_client_cannot_write_under_the_stamp_of_an_open_file(node: Translator) -> None:
+async def test_other_clients_write_to_open_stamped_file_is_drift(node: Translator) -> None:
     async with started(node) as brick:
         fd = await create(brick)
         await brick.writev(OTHER, Fd(GFID, os.O_RDWR), b"edit", 4)
@@ -114,7 +114,7 @@ async def test_another_client_cannot_write_under_the_stamp_of_an_open_file(node:
         assert await drift(brick) == CHANGED
 
 
-async def test_a_healer_supersedes_an_edit_by_writing_but_not_by_setting_times(node: Translator) -> None:
+async def test_healer_clears_drift_by_writing_but_not_by_setattr(node: Translator) -> None:
     async with started(node) as brick:
         await old_file(brick)
         await brick.writev(OTHER, Fd(GFID, os.O_RDWR), b"edit", 0)
@@ -125,7 +125,7 @@ async def test_a_healer_supersedes_an_edit_by_writing_but_not_by_setting_times(n
         assert await drift(brick) == UNCHANGED
 
 
-async def test_a_file_that_is_equal_on_all_replicas_is_stamped(node: Translator) -> None:
+async def test_storing_baseline_stamps_the_file(node: Translator) -> None:
     async with started(node) as brick:
         await old_file(brick, OTHER)
         state = BaselineState.unpack((await brick.getxattr(HEALER, Loc(GFID), BASELINE_KEY)).values[BASELINE_KEY])
@@ -137,7 +137,7 @@ async def test_a_file_that_is_equal_on_all_replicas_is_stamped(node: Translator)
         assert await drift(brick) == UNCHANGED
 
 
-async def test_a_file_that_an_older_release_has_verified_is_stamped_by_the_next_verification(
+async def test_scrub_stamps_file_with_baseline_from_older_release(
     node: Translator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("volgraph.translators.storage.changelog.QUIESCENT_NS", 0)
@@ -154,18 +154,18 @@ async def test_a_file_that_an_older_release_has_verified_is_stamped_by_the_next_
         assert await drift(brick) == CHANGED
 
 
-@pytest.mark.parametrize(("keep", "answer"), [("all", UNCHANGED), ("prefix", UNCHANGED), ("synced", CHANGED)])
-async def test_fsync_does_not_make_a_stamp_in_memory_durable(keep: Keep, answer: bytes) -> None:
+@pytest.mark.parametrize(("keep", "expected"), [("all", UNCHANGED), ("prefix", UNCHANGED), ("synced", CHANGED)])
+async def test_fsync_does_not_make_a_stamp_in_memory_durable(keep: Keep, expected: bytes) -> None:
     brick = Memory("brick", store=MemoryStore(journal=True))
     async with started(brick):
         await brick.fsync(MIRROR, await create(brick))
         await brick.fsyncdir(MIRROR, Fd(ROOT_GFID))
         brick.crash(keep)
         brick.restart()
-        assert await drift(brick) == answer
+        assert await drift(brick) == expected
 
 
-async def test_a_snapshot_of_a_store_keeps_its_stamps() -> None:
+async def test_store_snapshot_keeps_its_stamps() -> None:
     brick = Memory("brick")
     async with started(brick):
         await old_file(brick)
@@ -175,7 +175,7 @@ async def test_a_snapshot_of_a_store_keeps_its_stamps() -> None:
         assert await drift(restored) == UNCHANGED
 
 
-async def test_a_pre_op_identifies_a_mirror_on_a_new_connection(node: Translator) -> None:
+async def test_pre_op_identifies_mirror_on_new_connection(node: Translator) -> None:
     async with started(node) as brick:
         await old_file(brick)
         reconnected = Call(client="mirror again")
@@ -184,7 +184,7 @@ async def test_a_pre_op_identifies_a_mirror_on_a_new_connection(node: Translator
         assert await drift(brick) == UNCHANGED
 
 
-async def test_a_write_that_arrives_after_its_connection_closed_is_stamped(node: Translator) -> None:
+async def test_write_arriving_after_disconnect_is_stamped(node: Translator) -> None:
     async with started(node) as brick:
         await old_file(brick)
         brick.disconnect(MIRROR.client)

@@ -17,15 +17,15 @@ from volgraph.translators import Afr, Client, Distribute, Memory, PassThrough, S
 from volgraph.translators.features.shard import shard
 
 
-async def answer(node: Translator, name: bytes = b"f") -> object:
+async def drift_of(node: Translator, name: bytes = b"f") -> object:
     reply = await node.lookup(Call(xdata={DRIFT_KEY: 1}), Loc(parent=ROOT_GFID, name=name))
     return (reply.xdata or {}).get(DRIFT_KEY)
 
 
-def play(story: Callable[[Tree], Awaitable[None]]) -> None:
+def run_scenario(scenario: Callable[[Tree], Awaitable[None]]) -> None:
     async def main() -> None:
         async with AsyncExitStack() as stack:
-            await story(Tree(SimNetwork(1), stack))
+            await scenario(Tree(SimNetwork(1), stack))
 
     run(main, seed=1)
 
@@ -46,12 +46,12 @@ async def leg(tree: Tree, shape: str, leaf: Memory) -> Translator:
 
 
 @pytest.mark.parametrize("shape", ["local", "served", "proxy", "inner mirror", "distribute"])
-def test_a_mirrors_writes_are_stamped_also_after_a_reconnect(shape: str) -> None:
-    async def story(tree: Tree) -> None:
+def test_mirrors_writes_are_stamped_before_and_after_reconnect(shape: str) -> None:
+    async def scenario(tree: Tree) -> None:
         leaf = Memory("leaf")
         await tree.open(Afr("mirror", [await leg(tree, shape, leaf), Memory("b"), Memory("c")]))
         await tree.vol.write_bytes("/f", b"data")
-        assert await answer(leaf) == UNCHANGED
+        assert await drift_of(leaf) == UNCHANGED
 
         for host in ("client", "proxy", "inner"):
             tree.network.partition(host, "leaf")
@@ -62,38 +62,38 @@ def test_a_mirrors_writes_are_stamped_also_after_a_reconnect(shape: str) -> None
         async with await tree.vol.open("/f", "ab") as file:
             await file.write(b"more")
         assert leaf.image()["/f"].content == b"datamore"
-        assert (await answer(leaf), await answer(leaf, b"g")) == (UNCHANGED, UNCHANGED)
+        assert (await drift_of(leaf), await drift_of(leaf, b"g")) == (UNCHANGED, UNCHANGED)
 
-    play(story)
+    run_scenario(scenario)
 
 
-def test_a_brick_below_a_unify_stamps_a_mirrors_writes() -> None:
-    async def story(tree: Tree) -> None:
+def test_brick_below_unify_stamps_mirrors_writes() -> None:
+    async def scenario(tree: Tree) -> None:
         leaf = Memory("leaf")
         pool = Unify("pool", [await tree.serve(leaf)], namespace=Memory("names"))
         await tree.open(Afr("mirror", [pool, Memory("b")]))
         async with await tree.vol.open("/f", "wb") as file:
             await file.write(b"data")
-        assert await answer(leaf) == await answer(pool) == UNCHANGED
+        assert await drift_of(leaf) == await drift_of(pool) == UNCHANGED
 
-    play(story)
+    run_scenario(scenario)
 
 
-def test_a_second_client_of_a_served_brick_is_not_a_mirror() -> None:
-    async def story(tree: Tree) -> None:
+def test_direct_clients_write_to_served_replica_is_drift() -> None:
+    async def scenario(tree: Tree) -> None:
         served = await tree.serve(Memory("leaf"))
         await tree.open(Afr("mirror", [served, Memory("b")]))
         await tree.vol.write_bytes("/f", b"data")
-        assert await answer(served) == UNCHANGED
+        assert await drift_of(served) == UNCHANGED
         async with volgraph.open(tree.client("leaf"), seams=simulated(1, "other", tree.network)) as vol:
             await vol.write_bytes("/f", b"an edit")
-        assert await answer(served) == CHANGED
+        assert await drift_of(served) == CHANGED
 
-    play(story)
+    run_scenario(scenario)
 
 
-def test_a_client_that_attaches_below_a_served_mirror_is_not_a_mirror() -> None:
-    async def story(tree: Tree) -> None:
+def test_write_by_client_attached_below_served_mirror_is_drift() -> None:
+    async def scenario(tree: Tree) -> None:
         leaf = Memory("leaf")
         server = Server(
             "server", [Afr("mirror", [leaf, Memory("b")])], listen_port=PORT, auth={"mirror": "*", "leaf": "*"}
@@ -103,13 +103,13 @@ def test_a_client_that_attaches_below_a_served_mirror_is_not_a_mirror() -> None:
             client = Client("client", remote_host="server", remote_port=PORT, remote_subvolume=volume)
             async with volgraph.open(client, wait=60, seams=simulated(1, volume, tree.network)) as vol:
                 await vol.write_bytes("/f", data)
-            assert await answer(leaf) == expected
+            assert await drift_of(leaf) == expected
 
-    play(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.anyio
-async def test_the_contract_finds_a_shard_that_passes_the_answer_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_drift_contract_catches_shard_that_forwards_drift_query(monkeypatch: pytest.MonkeyPatch) -> None:
     (contract,) = drift.contracts
     await contract.prove(Shard("shard", [Memory("brick")], shard_block_size=1024))
     monkeypatch.setattr(shard, "without_drift", lambda call: call)
@@ -118,7 +118,7 @@ async def test_the_contract_finds_a_shard_that_passes_the_answer_on(monkeypatch:
 
 
 @pytest.mark.anyio
-async def test_the_contract_finds_a_brick_that_vouches_for_every_file(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_drift_contract_catches_brick_that_never_reports_edits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("volgraph.translators.storage.drift.Stamp.covers", lambda *_: True)
     with pytest.raises(Broken, match="after an edit on the brick"):
         await drift.contracts[0].prove(Memory("brick"))

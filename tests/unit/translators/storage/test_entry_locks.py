@@ -19,7 +19,7 @@ from tests.support.storage.lock_calls import (
 from volgraph.translators.storage.locks import LockTable
 
 
-def test_entry_locks_on_different_names_are_independent_and_the_whole_directory_covers_all() -> None:
+def test_entry_locks_conflict_per_name_or_with_whole_directory() -> None:
     table = LockTable()
     entrylk(table, ANN, b"a")
     entrylk(table, BOB, b"b")
@@ -35,7 +35,7 @@ def test_entry_locks_on_different_names_are_independent_and_the_whole_directory_
     assert table.entrylk_count(DIRECTORY, b"anything") == 1
 
 
-def test_entry_locks_wait_and_are_counted_while_they_do() -> None:
+def test_blocked_entry_lock_is_counted_and_later_granted() -> None:
     table = LockTable()
     entrylk(table, ANN, b"a")
     waiting = entrylk(table, BOB, b"a", LOCK)
@@ -46,7 +46,7 @@ def test_entry_locks_wait_and_are_counted_while_they_do() -> None:
     assert not waits(waiting)
 
 
-def test_an_entrylk_request_that_makes_no_sense_is_einval() -> None:
+def test_invalid_entrylk_request_fails_with_einval() -> None:
     table = LockTable()
     refused(errno.EINVAL, table.entrylk, ANN, "d", DIRECTORY, b"a", 5, WRITE)
     refused(errno.EINVAL, table.entrylk, ANN, "d", DIRECTORY, b"a", TRY, UNLOCK)

@@ -1,4 +1,4 @@
-"""fcntl locks in the lock table of a brick: ranges that join and split, deadlocks, and locks that end with their fd."""
+"""fcntl locks in a brick's lock table: merging and splitting ranges, deadlocks, and release on close."""
 
 import errno
 
@@ -28,7 +28,7 @@ def spans(table: LockTable, call: Call = ANN) -> list[tuple[int, int, bool]]:
     return sorted((lock.start, lock.end, lock.exclusive) for lock in held)
 
 
-def test_fcntl_ranges_of_one_owner_join_split_and_change_their_type() -> None:
+def test_fcntl_ranges_of_one_owner_merge_split_and_convert() -> None:
     table = LockTable()
     table.lk(ANN, FILE, SET, Flock(WRITE, 0, 10))
     table.lk(ANN, FILE, SET, Flock(WRITE, 10, 10))
@@ -44,13 +44,13 @@ def test_fcntl_ranges_of_one_owner_join_split_and_change_their_type() -> None:
     assert (spans(table), table.held) == ([], 0)
 
 
-def test_unlocking_what_fcntl_does_not_hold_succeeds() -> None:
+def test_fcntl_unlock_of_unlocked_range_succeeds() -> None:
     table = LockTable()
 
     assert isinstance(table.lk(ANN, FILE, SET, Flock(UNLOCK, 5, 5)), ReadyReply)
 
 
-def test_getlk_answers_the_lowest_lock_in_the_way_and_unlock_where_there_is_none() -> None:
+def test_getlk_returns_lowest_conflicting_lock_or_unlock() -> None:
     table = LockTable()
     table.lk(ANN, FILE, SET, Flock(WRITE, 100, 10, pid=7))
     table.lk(ANN, FILE, SET, Flock(READ, 50, 10, pid=7))
@@ -65,7 +65,7 @@ def test_getlk_answers_the_lowest_lock_in_the_way_and_unlock_where_there_is_none
     assert own.value.flock.type == UNLOCK
 
 
-def test_a_blocked_fcntl_lock_is_answered_with_the_range_that_was_asked() -> None:
+def test_blocked_fcntl_lock_returns_requested_range_not_merged_one() -> None:
     table = LockTable()
     table.lk(ANN, FILE, SET, Flock(WRITE, 0, 10))
     table.lk(BOB, FILE, SET, Flock(WRITE, 10, 10))
@@ -77,7 +77,7 @@ def test_a_blocked_fcntl_lock_is_answered_with_the_range_that_was_asked() -> Non
     assert spans(table, BOB) == [(5, 20, True)]
 
 
-def test_a_downgrade_lets_waiting_readers_in() -> None:
+def test_lock_downgrade_grants_waiting_readers() -> None:
     table = LockTable()
     table.lk(ANN, FILE, SET, Flock(WRITE))
     waiting = table.lk(BOB, FILE, WAIT, Flock(READ))
@@ -86,7 +86,7 @@ def test_a_downgrade_lets_waiting_readers_in() -> None:
     assert not waits(waiting)
 
 
-def test_a_circle_of_waiting_owners_is_edeadlk() -> None:
+def test_cycle_of_waiting_owners_fails_with_edeadlk() -> None:
     table = LockTable()
     table.lk(ANN, FILE, SET, Flock(WRITE, 0, 1))
     table.lk(BOB, FILE, SET, Flock(WRITE, 1, 1))
@@ -98,7 +98,7 @@ def test_a_circle_of_waiting_owners_is_edeadlk() -> None:
     assert table.waiting == 2
 
 
-def test_closing_a_file_gives_back_the_callers_fcntl_locks_alone() -> None:
+def test_close_releases_only_callers_fcntl_locks() -> None:
     table = LockTable()
     table.lk(ANN, FILE, SET, Flock(WRITE, 0, 10))
     table.lk(BOB, FILE, SET, Flock(WRITE, 10, 10))
@@ -109,7 +109,7 @@ def test_closing_a_file_gives_back_the_callers_fcntl_locks_alone() -> None:
     assert spans(table, BOB) == [(10, 20, True)]
 
 
-def test_an_fd_that_goes_takes_its_owners_locks_and_requests_with_it() -> None:
+def test_abandoning_fd_releases_owners_locks_and_cancels_requests() -> None:
     table = LockTable()
     table.lk(ANN, FILE, SET, Flock(WRITE, 0, 1))
     table.lk(BOB, FILE, SET, Flock(WRITE, 1, 1))
@@ -121,7 +121,7 @@ def test_an_fd_that_goes_takes_its_owners_locks_and_requests_with_it() -> None:
     assert table.lk_count(FILE) == 2
 
 
-def test_an_fcntl_request_that_waits_is_withdrawn_by_an_unlock_of_the_same_range() -> None:
+def test_unlock_of_same_range_cancels_waiting_fcntl_request() -> None:
     table = LockTable()
     table.lk(ANN, FILE, SET, Flock(WRITE))
     waiting = table.lk(BOB, FILE, WAIT, Flock(WRITE, 3, 4))

@@ -1,4 +1,4 @@
-"""The holder of a lock is told that another client wants it."""
+"""Contention notices: the holder of a lock is notified that another client wants it."""
 
 import errno
 
@@ -24,59 +24,59 @@ from volgraph.graph import Flock, Gfid
 from volgraph.translators.storage.locks import LockTable
 
 
-def test_holders_are_told_that_another_client_wants_their_lock() -> None:
-    told: list[tuple[Gfid, str, bytes | None, str]] = []
-    table = LockTable(lambda *news: told.append(news))
+def test_inodelk_and_entrylk_holders_get_contention_notices() -> None:
+    notices: list[tuple[Gfid, str, bytes | None, str]] = []
+    table = LockTable(lambda *notice: notices.append(notice))
     inodelk(table, ANN, READ)
     inodelk(table, CAT, READ)
     refused(errno.EAGAIN, inodelk, table, BOB)
-    assert told == [(FILE, "d", None, "one"), (FILE, "d", None, "two")]
-    told.clear()
+    assert notices == [(FILE, "d", None, "one"), (FILE, "d", None, "two")]
+    notices.clear()
     entrylk(table, ANN, b"n")
     entrylk(table, BOB, None, LOCK)
-    assert told == [(DIRECTORY, "d", b"n", "one")]
-    told.clear()
+    assert notices == [(DIRECTORY, "d", b"n", "one")]
+    notices.clear()
     table.lk(ANN, FILE, SET, Flock(WRITE))
     refused(errno.EAGAIN, table.lk, BOB, FILE, SET, Flock(WRITE))
 
-    assert told == []
+    assert notices == []
 
 
-def test_a_client_that_is_granted_a_lock_that_others_wait_for_is_told_so_after_its_answer() -> None:
-    told: list[tuple[str, bool]] = []
-    table = LockTable(lambda gfid, domain, name, client: told.append((client, waits(second))))
+def test_new_holder_gets_contention_notice_after_its_grant() -> None:
+    notices: list[tuple[str, bool]] = []
+    table = LockTable(lambda gfid, domain, name, client: notices.append((client, waits(second))))
     inodelk(table, ANN)
     second: object = None
     second = inodelk(table, CAT, command=WAIT)
     inodelk(table, BOB, command=WAIT)
-    told.clear()
+    notices.clear()
     inodelk(table, ANN, UNLOCK)
 
-    assert told == [("two", False)]
+    assert notices == [("two", False)]
 
 
-def test_the_holder_of_one_lock_is_told_but_once_in_a_while() -> None:
-    times, told = [0.0], []
-    table = LockTable(lambda *news: told.append(news[2:]), now=lambda: times[-1], notice_delay=5.0)
+def test_contention_notices_are_rate_limited_per_lock() -> None:
+    times, notices = [0.0], []
+    table = LockTable(lambda *notice: notices.append(notice[2:]), now=lambda: times[-1], notice_delay=5.0)
     entrylk(table, ANN, b"n")
     for time, count in ((1.0, 1), (5.9, 1), (6.0, 2), (7.0, 2)):
         times.append(time)
         refused(errno.EAGAIN, entrylk, table, BOB, b"n")
-        assert len(told) == count
+        assert len(notices) == count
     entrylk(table, ANN, b"n", RELEASE)
     entrylk(table, ANN, b"n")
     refused(errno.EAGAIN, entrylk, table, BOB, b"n")
 
-    assert told == [(b"n", "one")] * 3, "a lock that is new has not been told of yet"
+    assert notices == [(b"n", "one")] * 3, "the delay must not apply to a new lock"
 
 
-def test_a_holder_may_give_its_lock_back_while_it_is_told() -> None:
-    def give_back(*_: object) -> None:
+def test_holder_may_unlock_inside_contention_callback() -> None:
+    def unlock(*_: object) -> None:
         inodelk(table, ANN, UNLOCK)
 
-    table = LockTable(give_back)
+    table = LockTable(unlock)
     inodelk(table, ANN)
-    answer = inodelk(table, BOB, command=WAIT)
+    reply = inodelk(table, BOB, command=WAIT)
 
-    assert not waits(answer)
+    assert not waits(reply)
     assert [lock.owner for lock in table.holders(FILE)] == [b"bob"]

@@ -29,7 +29,7 @@ from volgraph.graph.xdata import WITHDRAW_KEY
 from volgraph.translators.storage.locks import LockTable
 
 
-def test_a_lock_that_another_owner_holds_is_refused_with_eagain_until_it_is_given_back() -> None:
+def test_conflicting_inodelk_fails_with_eagain_until_released() -> None:
     table = LockTable()
     inodelk(table, ANN)
     refused(errno.EAGAIN, inodelk, table, BOB)
@@ -38,14 +38,14 @@ def test_a_lock_that_another_owner_holds_is_refused_with_eagain_until_it_is_give
     assert isinstance(inodelk(table, BOB), ReadyReply)
 
 
-def test_the_same_owner_bytes_on_another_connection_are_another_owner() -> None:
+def test_same_lock_owner_on_another_connection_conflicts() -> None:
     table = LockTable()
     inodelk(table, ANN)
 
     refused(errno.EAGAIN, inodelk, table, CAT)
 
 
-def test_readers_share_and_a_writer_excludes_them() -> None:
+def test_read_locks_are_shared_and_exclude_writer() -> None:
     table = LockTable()
     inodelk(table, ANN, READ)
     inodelk(table, BOB, READ)
@@ -54,7 +54,7 @@ def test_readers_share_and_a_writer_excludes_them() -> None:
     assert len(table.holders(FILE)) == 2
 
 
-def test_ranges_that_do_not_meet_are_independent() -> None:
+def test_disjoint_lock_ranges_do_not_conflict() -> None:
     table = LockTable()
     inodelk(table, ANN, start=0, length=10)
     inodelk(table, BOB, start=10, length=10)
@@ -65,7 +65,7 @@ def test_ranges_that_do_not_meet_are_independent() -> None:
     assert table.conflicting() == []
 
 
-def test_domains_and_objects_are_separate() -> None:
+def test_locks_in_different_domains_or_objects_do_not_conflict() -> None:
     table = LockTable()
     inodelk(table, ANN)
     inodelk(table, BOB, domain="other")
@@ -76,7 +76,7 @@ def test_domains_and_objects_are_separate() -> None:
     assert table.inodelk_count(FILE, "nowhere") == 0
 
 
-def test_locks_of_one_owner_stack_and_each_unlock_takes_one_away() -> None:
+def test_repeated_locks_of_one_owner_need_one_unlock_each() -> None:
     table = LockTable()
     inodelk(table, ANN)
     inodelk(table, ANN)
@@ -89,7 +89,7 @@ def test_locks_of_one_owner_stack_and_each_unlock_takes_one_away() -> None:
     assert table.held == 1
 
 
-def test_unlocking_another_range_than_was_locked_is_einval() -> None:
+def test_unlock_must_match_range_owner_and_domain() -> None:
     table = LockTable()
     inodelk(table, ANN, start=0, length=10)
     refused(errno.EINVAL, inodelk, table, ANN, UNLOCK, start=0, length=5)
@@ -111,14 +111,14 @@ def test_unlocking_another_range_than_was_locked_is_einval() -> None:
         (SET, Flock(WRITE, whence=1)),
     ],
 )
-def test_an_inodelk_request_that_makes_no_sense_is_einval(command: int, flock: Flock) -> None:
+def test_invalid_inodelk_request_fails_with_einval(command: int, flock: Flock) -> None:
     table = LockTable()
     refused(errno.EINVAL, table.inodelk, ANN, "d", FILE, command, flock)
 
     assert table.held == 0
 
 
-def test_blocked_requests_are_granted_in_the_order_of_their_arrival() -> None:
+def test_blocked_lock_requests_are_granted_in_fifo_order() -> None:
     table = LockTable()
     inodelk(table, ANN)
     first = inodelk(table, BOB, command=WAIT)
@@ -134,7 +134,7 @@ def test_blocked_requests_are_granted_in_the_order_of_their_arrival() -> None:
     assert table.waiting == 0
 
 
-def test_a_reader_does_not_overtake_a_waiting_writer() -> None:
+def test_reader_does_not_overtake_waiting_writer() -> None:
     table = LockTable()
     inodelk(table, ANN, READ)
     writer = inodelk(table, BOB, WRITE, command=WAIT)
@@ -146,7 +146,7 @@ def test_a_reader_does_not_overtake_a_waiting_writer() -> None:
     assert waits(reader)
 
 
-def test_a_release_lets_no_reader_overtake_a_writer_that_still_has_to_wait() -> None:
+def test_unlock_does_not_let_reader_overtake_still_blocked_writer() -> None:
     table = LockTable()
     inodelk(table, ANN, READ)
     inodelk(table, BOB, READ)
@@ -160,7 +160,7 @@ def test_a_release_lets_no_reader_overtake_a_writer_that_still_has_to_wait() -> 
     assert not waits(writer)
 
 
-def test_a_request_that_meets_no_waiting_one_is_granted_past_the_queue() -> None:
+def test_non_conflicting_lock_request_bypasses_queue() -> None:
     table = LockTable()
     inodelk(table, ANN, start=0, length=10)
     assert waits(inodelk(table, BOB, start=0, length=10, command=WAIT))
@@ -168,7 +168,7 @@ def test_a_request_that_meets_no_waiting_one_is_granted_past_the_queue() -> None
     assert isinstance(inodelk(table, CAT, start=50, length=10, command=WAIT), ReadyReply)
 
 
-def test_an_owner_that_holds_there_is_not_queued_behind_those_who_wait_for_it() -> None:
+def test_lock_holder_is_not_queued_behind_its_own_waiters() -> None:
     table = LockTable()
     inodelk(table, ANN, READ)
     assert waits(inodelk(table, BOB, WRITE, command=WAIT))
@@ -177,7 +177,7 @@ def test_an_owner_that_holds_there_is_not_queued_behind_those_who_wait_for_it() 
     assert isinstance(inodelk(table, ANN, WRITE, command=WAIT), ReadyReply)
 
 
-def test_a_lock_that_an_owner_gets_frees_its_older_request_from_the_queue() -> None:
+def test_becoming_lock_holder_unblocks_owners_queued_request() -> None:
     table = LockTable()
     inodelk(table, CAT, READ, start=9, length=1)
     assert waits(inodelk(table, BOB, WRITE, start=0, length=10, command=WAIT))
@@ -188,15 +188,15 @@ def test_a_lock_that_an_owner_gets_frees_its_older_request_from_the_queue() -> N
     assert not waits(older)
 
 
-def test_an_owner_that_holds_a_name_is_not_queued_for_another_behind_one_who_wants_them_all() -> None:
+def test_entry_lock_holder_bypasses_waiter_for_whole_directory() -> None:
     table = LockTable()
     entrylk(table, ANN, b"a")
     assert waits(entrylk(table, BOB, None, EntryLockCommand.LOCK))
 
-    assert isinstance(entrylk(table, ANN, b"b", EntryLockCommand.LOCK), ReadyReply)  # a rename; bob waits for its end
+    assert isinstance(entrylk(table, ANN, b"b", EntryLockCommand.LOCK), ReadyReply)  # as in a rename
 
 
-def test_an_unlock_withdraws_a_request_that_still_waits() -> None:
+def test_unlock_cancels_waiting_request() -> None:
     table = LockTable()
     inodelk(table, ANN, READ)
     writer = inodelk(table, BOB, WRITE, command=WAIT)
@@ -208,7 +208,7 @@ def test_an_unlock_withdraws_a_request_that_still_waits() -> None:
     assert table.waiting == 0
 
 
-def test_a_client_that_goes_gives_everything_back_and_its_requests_are_answered() -> None:
+def test_disconnect_releases_clients_locks_and_fails_its_requests() -> None:
     table = LockTable()
     inodelk(table, CAT)
     entrylk(table, ANN, b"n")
@@ -226,7 +226,7 @@ def test_a_client_that_goes_gives_everything_back_and_its_requests_are_answered(
     assert (table.held, table.waiting) == (0, 0)
 
 
-def test_a_brick_that_goes_down_answers_every_waiting_request() -> None:
+def test_closing_lock_table_fails_waiters_with_enotconn() -> None:
     table = LockTable()
     inodelk(table, ANN)
     waiting = inodelk(table, BOB, command=WAIT)
@@ -236,7 +236,7 @@ def test_a_brick_that_goes_down_answers_every_waiting_request() -> None:
     assert (table.held, table.waiting) == (0, 0)
 
 
-def test_the_number_of_locks_and_of_waiting_requests_is_bounded() -> None:
+def test_exceeding_lock_or_waiter_limit_fails_with_enolck() -> None:
     table = LockTable(locks_max=2, waiting_max=1)
     inodelk(table, ANN, start=0, length=1)
     inodelk(table, ANN, start=1, length=1)
@@ -248,7 +248,7 @@ def test_the_number_of_locks_and_of_waiting_requests_is_bounded() -> None:
     assert isinstance(inodelk(table, ANN, start=2, length=1), ReadyReply)
 
 
-def test_one_client_cannot_use_up_what_there_is_for_all() -> None:
+def test_per_client_lock_limit_spares_other_clients() -> None:
     table = LockTable(client_max=2)
     inodelk(table, CAT, start=0, length=1)
     assert waits(inodelk(table, ANN, start=0, length=1, command=WAIT))
@@ -266,7 +266,7 @@ def test_one_client_cannot_use_up_what_there_is_for_all() -> None:
 
 
 @pytest.mark.parametrize("owner", [b"", bytes(8)])
-def test_an_owner_of_zeros_is_none(owner: bytes) -> None:
+def test_empty_or_zero_lock_owner_is_rejected(owner: bytes) -> None:
     table, unnamed = LockTable(), Call(client="one", lk_owner=owner)
     refused(errno.EINVAL, inodelk, table, unnamed)
     refused(errno.EINVAL, inodelk, table, unnamed, command=WAIT)
@@ -279,31 +279,31 @@ def test_an_owner_of_zeros_is_none(owner: bytes) -> None:
     assert found.value.flock.type == WRITE, "GET needs no owner"
 
 
-@pytest.mark.parametrize("says_so", [True, False])
-def test_an_owner_that_holds_and_waits_can_say_that_it_gives_up_waiting(says_so: bool) -> None:
+@pytest.mark.parametrize("withdraws", [True, False])
+def test_withdraw_flag_cancels_waiting_request_and_keeps_held_lock(withdraws: bool) -> None:
     table = LockTable()
-    gives_up = attrs.evolve(ANN, xdata={WITHDRAW_KEY: 1}) if says_so else ANN
+    unlock_call = attrs.evolve(ANN, xdata={WITHDRAW_KEY: 1}) if withdraws else ANN
     inodelk(table, ANN, READ)
     inodelk(table, CAT, READ)
     waiting = inodelk(table, ANN, WRITE, command=WAIT)
-    inodelk(table, gives_up, UNLOCK)
+    inodelk(table, unlock_call, UNLOCK)
     table.lk(ANN, FILE, SET, Flock(READ))
     table.lk(CAT, FILE, SET, Flock(READ))
     upgrade = table.lk(ANN, FILE, WAIT, Flock(WRITE))
-    table.lk(gives_up, FILE, SET, Flock(UNLOCK))
+    table.lk(unlock_call, FILE, SET, Flock(UNLOCK))
 
-    assert (waits(waiting), waits(upgrade)) == (not says_so, not says_so)
+    assert (waits(waiting), waits(upgrade)) == (not withdraws, not withdraws)
     kept = [lock.owner for lock in table.holders(FILE) if lock.client == "one"]
-    assert kept == ([b"ann"] * 2 if says_so else [])
+    assert kept == ([b"ann"] * 2 if withdraws else [])
 
 
-def test_what_was_granted_before_the_caller_gave_up_is_given_back_all_the_same() -> None:
+def test_withdraw_releases_lock_that_was_already_granted() -> None:
     table = LockTable()
-    gives_up = attrs.evolve(BOB, xdata={WITHDRAW_KEY: 1})
+    unlock_call = attrs.evolve(BOB, xdata={WITHDRAW_KEY: 1})
     inodelk(table, ANN)
     waiting = inodelk(table, BOB, command=WAIT)
     inodelk(table, ANN, UNLOCK)
     assert not waits(waiting)
-    inodelk(table, gives_up, UNLOCK)
+    inodelk(table, unlock_call, UNLOCK)
 
     assert (table.held, table.waiting) == (0, 0)

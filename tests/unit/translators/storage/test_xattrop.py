@@ -1,4 +1,4 @@
-"""xattrop joins values; the heal index follows some of the keys."""
+"""How xattrop combines values, and which keys the heal indexes track."""
 
 import errno
 import struct
@@ -14,24 +14,24 @@ counters = st.lists(st.integers(0, (1 << 32) - 1), min_size=3, max_size=3)
 deltas = st.lists(st.integers(-(1 << 31), (1 << 31) - 1), min_size=3, max_size=3)
 
 
-def refused(code: int, kind: XattropKind | int, stored: bytes | None, sent: bytes) -> None:
+def assert_fails(code: int, kind: XattropKind | int, stored: bytes | None, sent: bytes) -> None:
     with pytest.raises(OSError) as caught:
         join(kind, stored, sent)  # type: ignore[arg-type]
     assert caught.value.errno == code
 
 
 @given(counters, deltas)
-def test_sums_are_exact_or_refused(stored: list[int], added: list[int]) -> None:
+def test_counter_addition_is_exact_or_fails_with_eoverflow(stored: list[int], added: list[int]) -> None:
     sums = [a + b for a, b in zip(stored, added, strict=True)]
     before, sent = struct.pack(">3I", *stored), struct.pack(">3i", *added)
     if all(0 <= each < 1 << 32 for each in sums):
         assert join(XattropKind.ADD_ARRAY, before, sent) == struct.pack(">3I", *sums)
     else:
-        refused(errno.EOVERFLOW, XattropKind.ADD_ARRAY, before, sent)
+        assert_fails(errno.EOVERFLOW, XattropKind.ADD_ARRAY, before, sent)
 
 
 @given(st.lists(deltas, max_size=8))
-def test_what_was_added_and_is_taken_away_again_leaves_zero(steps: list[list[int]]) -> None:
+def test_adding_then_subtracting_deltas_leaves_zero(steps: list[list[int]]) -> None:
     up = [[abs(each) % 1000 for each in step] for step in steps]
     value: bytes | None = None
     for step in up:
@@ -42,13 +42,13 @@ def test_what_was_added_and_is_taken_away_again_leaves_zero(steps: list[list[int
     assert value is None or not any(value)
 
 
-def test_64_bit_counters_are_added_as_such() -> None:
+def test_add_array64_adds_64_bit_counters() -> None:
     two = struct.pack(">q", 2)
     assert join(XattropKind.ADD_ARRAY64, struct.pack(">Q", 1 << 40), two) == struct.pack(">Q", (1 << 40) + 2)
-    refused(errno.EOVERFLOW, XattropKind.ADD_ARRAY64, struct.pack(">Q", (1 << 64) - 1), two)
+    assert_fails(errno.EOVERFLOW, XattropKind.ADD_ARRAY64, struct.pack(">Q", (1 << 64) - 1), two)
 
 
-def test_bits_are_joined() -> None:
+def test_xattrop_or_and_combine_bitwise() -> None:
     assert join(XattropKind.OR, b"\x0f\x00", b"\xf0\x01") == b"\xff\x01"
     assert join(XattropKind.AND, b"\x0f\x00", b"\xfe\x01") == b"\x0e\x00"
     assert join(XattropKind.OR, None, b"\x01") == b"\x01"
@@ -66,28 +66,28 @@ def test_bits_are_joined() -> None:
         (XattropKind.ADD_ARRAY_WITH_DEFAULT, bytes(8), bytes(8)),
     ],
 )
-def test_lengths_that_do_not_fit_are_einval(kind: XattropKind, stored: bytes | None, sent: bytes) -> None:
-    refused(errno.EINVAL, kind, stored, sent)
+def test_mismatched_xattrop_lengths_fail_with_einval(kind: XattropKind, stored: bytes | None, sent: bytes) -> None:
+    assert_fails(errno.EINVAL, kind, stored, sent)
 
 
-def test_an_unknown_kind_is_refused() -> None:
-    refused(errno.EOPNOTSUPP, 99, None, bytes(4))
+def test_unknown_xattrop_kind_fails_with_eopnotsupp() -> None:
+    assert_fails(errno.EOPNOTSUPP, 99, None, bytes(4))
 
 
 ZERO, ONE, MINUS = bytes(4), b"\0\0\0\1", b"\xff\xff\xff\xff"
 
 
-def test_zeros_only_read_and_what_ends_at_zero_is_stored_last() -> None:
+def test_xattrop_skips_zero_deltas_and_stores_cleared_counters_last() -> None:
     stored = {"a": ONE, "b": ONE}
-    answer, wanted = apply_xattrop(XattropKind.ADD_ARRAY, stored, {"a": MINUS, "b": ZERO, "c": ZERO, "d": ONE})
-    assert answer == {"a": ZERO, "b": ONE, "c": ZERO, "d": ONE}
-    assert list(wanted.items()) == [("d", ONE), ("a", ZERO)]
+    reply, updates = apply_xattrop(XattropKind.ADD_ARRAY, stored, {"a": MINUS, "b": ZERO, "c": ZERO, "d": ONE})
+    assert reply == {"a": ZERO, "b": ONE, "c": ZERO, "d": ONE}
+    assert list(updates.items()) == [("d", ONE), ("a", ZERO)]
 
 
-def test_get_and_set_answers_what_was_stored() -> None:
-    answer, wanted = apply_xattrop(XattropKind.GET_AND_SET, {"a": ONE}, {"a": MINUS, "b": ONE, "c": ZERO})
-    assert answer == {"a": ONE, "b": ZERO, "c": ZERO}
-    assert wanted == {"a": MINUS, "b": ONE}
+def test_get_and_set_returns_previous_values() -> None:
+    reply, updates = apply_xattrop(XattropKind.GET_AND_SET, {"a": ONE}, {"a": MINUS, "b": ONE, "c": ZERO})
+    assert reply == {"a": ONE, "b": ZERO, "c": ZERO}
+    assert updates == {"a": MINUS, "b": ONE}
 
 
 @pytest.mark.parametrize(
@@ -103,10 +103,10 @@ def test_get_and_set_answers_what_was_stored() -> None:
         ("user.trusted.afr.dirty", None),
     ],
 )
-def test_each_counter_belongs_to_one_index(key: str, index: str | None) -> None:
+def test_changelog_key_maps_to_its_heal_index(key: str, index: str | None) -> None:
     assert index_of(key) == index
 
 
-def test_only_counters_that_are_not_zero_put_an_object_on_an_index() -> None:
+def test_only_nonzero_counters_put_object_in_index() -> None:
     assert marked({"trusted.afr.a": bytes(12), "trusted.afr.dirty": b"\1", "user.a": b"1"}) == {DIRTY}
     assert marked({"trusted.afr.mirror.volgraph-id": b"\1"}) == set()

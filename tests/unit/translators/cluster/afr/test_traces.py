@@ -83,10 +83,12 @@ class Trace:
             return os.path.join(self.names.get(target.parent, "?"), target.name.decode()[:18])
         return self.names.get(target.gfid, "?")
 
-    def _pre_image(self, stood):
-        if special := {NOTHING: "nothing", UNKNOWN: "unknown", LACKED: "lacked"}.get(stood):
+    def _pre_image(self, pre_image):
+        if special := {NOTHING: "nothing", UNKNOWN: "unknown", LACKED: "lacked"}.get(pre_image):
             return special
-        return self.names[stood.gfid] + ("(ours)" if stood.is_ours else f"({stood.size})" if stood.size >= 0 else "")
+        return self.names[pre_image.gfid] + (
+            "(ours)" if pre_image.is_ours else f"({pre_image.size})" if pre_image.size >= 0 else ""
+        )
 
     def lines(self):
         """Return the calls, with one line for the same call on several bricks in a row."""

@@ -272,10 +272,10 @@ async def test_access_checks_current_file_mode() -> None:
         await bench.chmod("f", 0o600)
         loc = Loc((await bench.find("f")).gfid)
         await bench.top.access(bench.call, loc, 4)
-        stranger = bench.call.with_xdata(None)
-        stranger.uid = stranger.gid = 1000
+        other_user = bench.call.with_xdata(None)
+        other_user.uid = other_user.gid = 1000
         with pytest.raises(PermissionError):
-            await bench.top.access(stranger, loc, 4)
+            await bench.top.access(other_user, loc, 4)
 
 
 async def test_statfs_sums_online_children() -> None:

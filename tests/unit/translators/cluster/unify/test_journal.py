@@ -111,8 +111,8 @@ async def test_denied_creates_do_not_grow_the_journal() -> None:
     async with unified(disks=disks) as bench:
         await bench.write("a", b"A")
         for number in range(1, 4):
-            stranger = Call(uid=1000, gid=1000, xdata={"gfid-req": Gfid(bytes([number]) * 16)})
+            other_user = Call(uid=1000, gid=1000, xdata={"gfid-req": Gfid(bytes([number]) * 16)})
             with pytest.raises(PermissionError):
-                await bench.top.mknod(stranger, Loc(parent=ROOT_GFID, name=b"new"), S_IFREG | 0o644, 0, 0)
+                await bench.top.mknod(other_user, Loc(parent=ROOT_GFID, name=b"new"), S_IFREG | 0o644, 0, 0)
         assert disks.namespace.root.names[JOURNAL.name].contents.size <= RECORD_BYTES
     assert ON_DISK not in disks.namespace.image()

@@ -1,4 +1,4 @@
-"""storage/memory with faults: flipped bits, full space, and calls that fail as planned."""
+"""Fault injection in storage/memory: flipped bits, limited space, and planned failures."""
 
 import errno
 import random
@@ -13,11 +13,11 @@ from volgraph.translators.storage.memory import memory as memory_module
 
 pytestmark = pytest.mark.anyio
 
-MARK = "trusted.afr.other"
+PENDING_KEY = "trusted.afr.other"
 ONE = b"\0\0\0\1" + bytes(8)
 
 
-async def test_a_flipped_bit_is_one_bit_of_what_is_read_before_and_after_a_crash() -> None:
+async def test_flip_bit_changes_one_bit_and_survives_crash() -> None:
     async with opened(MemoryStore()) as (memory, bench):
         gfid = await bench.file(b"f", b"A" * 10_000)
         await bench.file(b"empty")
@@ -37,13 +37,13 @@ async def test_a_flipped_bit_is_one_bit_of_what_is_read_before_and_after_a_crash
         assert memory.store.flip_bit(random.Random(3), Gfid(b"x" * 16)) is None
 
 
-async def test_the_space_for_xattrs_is_limited() -> None:
+async def test_xattrs_beyond_size_limit_fail_with_enospc() -> None:
     async with opened(MemoryStore(xattr_bytes_max=100)) as (memory, bench):
         gfid = await bench.file()
         memory.setxattr(Call(), Loc(gfid), {"user.a": bytes(60)})
         for fop, args in (
             (memory.setxattr, (Loc(gfid), {"user.b": bytes(60)})),
-            (memory.xattrop, (Loc(gfid), XattropKind.ADD_ARRAY, {MARK * 2: ONE})),
+            (memory.xattrop, (Loc(gfid), XattropKind.ADD_ARRAY, {PENDING_KEY * 2: ONE})),
             (memory.mkdir, (at(ROOT_GFID, b"d"), 0o755, 0)),
         ):
             with pytest.raises(OSError) as caught:
@@ -54,7 +54,7 @@ async def test_the_space_for_xattrs_is_limited() -> None:
         memory.setxattr(Call(), Loc(gfid), {"user.b": bytes(60)})
 
 
-async def test_planned_calls_fail_before_or_after_they_act_or_write_half() -> None:
+async def test_planned_faults_fail_before_or_after_fop_or_shorten_write() -> None:
     plan = {3: Fault(errno.EIO), 4: Fault(errno.EIO, done=True), 5: Fault(0)}
     store = MemoryStore(faults=Faults(plan))
     async with opened(store) as (memory, bench):
@@ -72,7 +72,7 @@ async def test_planned_calls_fail_before_or_after_they_act_or_write_half() -> No
         assert store.faults.calls == 6
 
 
-async def test_without_faults_every_fop_is_the_class_s_own() -> None:
+async def test_fops_are_not_wrapped_without_fault_plan() -> None:
     async with opened(MemoryStore()) as (memory, _):
         assert "writev" not in vars(memory)
         assert memory.writev.__func__ is memory_module.Memory.writev  # type: ignore[attr-defined]

@@ -44,7 +44,7 @@ def apply(step: str, offset: int, length: int, number: int, contents: SparseByte
 
 
 @given(st.lists(steps, max_size=12))
-def test_reading_answers_what_plain_bytes_would(given: list[Step]) -> None:
+def test_sparse_bytes_match_bytearray_model(given: list[Step]) -> None:
     contents, plain = SparseBytes(), bytearray()
     for number, (step, offset, length) in enumerate(given):
         if length or step in ("resize", "read"):
@@ -58,7 +58,7 @@ def test_reading_answers_what_plain_bytes_would(given: list[Step]) -> None:
 
 
 @given(st.lists(steps, max_size=8), offsets)
-def test_holes_read_as_zeros_and_data_is_found(given: list[Step], offset: int) -> None:
+def test_next_data_and_next_hole_stay_in_bounds_skipping_zeros(given: list[Step], offset: int) -> None:
     contents, plain = SparseBytes(), bytearray()
     for number, (step, at, length) in enumerate(given):
         if length or step == "resize":
@@ -72,19 +72,19 @@ def test_holes_read_as_zeros_and_data_is_found(given: list[Step], offset: int) -
 
 
 @given(st.lists(steps, max_size=8), st.lists(steps, max_size=8))
-def test_a_copy_is_not_touched_by_what_comes_after(before: list[Step], after: list[Step]) -> None:
+def test_sparse_copy_is_unaffected_by_later_changes(before: list[Step], after: list[Step]) -> None:
     contents, plain = SparseBytes(), bytearray()
     for number, (step, offset, length) in enumerate(before):
         if length or step == "resize":
             apply(step, offset, length, number, contents, plain)
-    twin, then = contents.copy(), bytes(plain)
+    snapshot, expected = contents.copy(), bytes(plain)
     for number, (step, offset, length) in enumerate(after):
         if length or step == "resize":
             apply(step, offset, length, number, contents, plain)
-    assert twin.read(0, 1 << 20) == then
+    assert snapshot.read(0, 1 << 20) == expected
 
 
-def test_a_file_that_was_cut_and_grows_again_has_zeros_there() -> None:
+def test_truncated_then_extended_range_reads_as_zeros() -> None:
     contents = SparseBytes()
     contents.write(0, b"X" * (2 * PAGE))
     contents.resize(PAGE + 5)

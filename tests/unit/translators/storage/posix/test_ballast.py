@@ -1,4 +1,4 @@
-"""storage/posix: on a full disk there is still room for the marks of replication."""
+"""storage/posix: a ballast file reserves space for afr's changelog on a full disk."""
 
 import errno
 import os
@@ -22,7 +22,7 @@ BLAME = "trusted.afr.other"
 
 
 class SmallDisk(Disk):
-    """A disk of 4000 blocks. Each link takes one, as an entry of a heal index does where its folder has to grow."""
+    """A disk of 4000 blocks. Each link uses one, as a heal index entry does when its directory must grow."""
 
     free = 1000
 
@@ -47,54 +47,54 @@ class SmallDisk(Disk):
         self.free += 1
 
 
-async def count(hand: Hand, gfid: Gfid, change: int) -> None:
+async def add_blame(bench: Hand, gfid: Gfid, change: int) -> None:
     values = {BLAME: struct.pack(">3i", change, 0, 0)}
-    await hand.brick.xattrop(Call(pid=-1), Loc(gfid), XattropKind.ADD_ARRAY, values)
+    await bench.brick.xattrop(Call(pid=-1), Loc(gfid), XattropKind.ADD_ARRAY, values)
 
 
-async def test_a_full_disk_takes_blame_and_all_of_it_can_be_taken_back(tmp_path: Path, mode: str) -> None:
+async def test_ballast_lets_full_disk_record_and_clear_blame(tmp_path: Path, mode: str) -> None:
     disk = SmallDisk()
-    async with running(tmp_path, mode, seams_with(disk)) as hand:
-        files = [await hand.file(b"%d" % number) for number in range(100)]
-        held = os.stat(tmp_path / ".glusterfs" / os.fsdecode(FILE)).st_size // BLOCK
-        disk.free = 0  # another program has filled it
+    async with running(tmp_path, mode, seams_with(disk)) as bench:
+        files = [await bench.file(b"%d" % number) for number in range(100)]
+        ballast_blocks = os.stat(tmp_path / ".glusterfs" / os.fsdecode(FILE)).st_size // BLOCK
+        disk.free = 0  # another process has filled it
         blamed = list[Gfid]()
         with fails(errno.ENOSPC):
             for gfid in files:
-                await count(hand, gfid, 1)
+                await add_blame(bench, gfid, 1)
                 blamed.append(gfid)
-        assert 0 < len(blamed) <= held // 2
+        assert 0 < len(blamed) <= ballast_blocks // 2
         disk.free = 0
         for gfid in blamed:
-            await count(hand, gfid, -1)
-        await count(hand, files[-1], 1)  # there is room for more now
+            await add_blame(bench, gfid, -1)
+        await add_blame(bench, files[-1], 1)  # there is free space again
 
 
-async def test_a_counter_that_becomes_zero_on_a_full_disk_takes_no_room(tmp_path: Path, mode: str) -> None:
+async def test_zeroed_counter_is_removed_on_full_disk(tmp_path: Path, mode: str) -> None:
     disk = SmallDisk()
-    async with running(tmp_path, mode, seams_with(disk)) as hand:
-        gfid = await hand.file(b"f")
+    async with running(tmp_path, mode, seams_with(disk)) as bench:
+        gfid = await bench.file(b"f")
         disk.free = 0
-        await count(hand, gfid, 1)
-        assert BLAME in hand.brick.brick.metadata.counters(gfid, os.fsencode(tmp_path / "f"))
-        await count(hand, gfid, -1)
-        assert BLAME not in hand.brick.brick.metadata.counters(gfid, os.fsencode(tmp_path / "f"))
+        await add_blame(bench, gfid, 1)
+        assert BLAME in bench.brick.brick.metadata.counters(gfid, os.fsencode(tmp_path / "f"))
+        await add_blame(bench, gfid, -1)
+        assert BLAME not in bench.brick.brick.metadata.counters(gfid, os.fsencode(tmp_path / "f"))
 
 
-async def test_a_brick_at_rest_takes_the_room_when_another_program_fills_the_disk(tmp_path: Path, mode: str) -> None:
+async def test_idle_brick_allocates_ballast_when_disk_fills(tmp_path: Path, mode: str) -> None:
     disk = SmallDisk()
-    disk.free = 4 * 10**9  # there is much room at the start
+    disk.free = 4 * 10**9  # plenty of free space at startup
     async with running(tmp_path, mode, seams_with(disk), io_mode="inline", health_check_interval=0.02):
-        spare = tmp_path / ".glusterfs" / os.fsdecode(FILE)
-        assert not spare.exists()
+        ballast = tmp_path / ".glusterfs" / os.fsdecode(FILE)
+        assert not ballast.exists()
         disk.free = 1000
-        await until(spare.exists)
+        await until(ballast.exists)
 
 
-async def test_a_disk_with_much_room_loses_none_of_it(tmp_path: Path, mode: str) -> None:
-    async with running(tmp_path, mode) as hand:
+async def test_disk_with_ample_space_gets_no_ballast(tmp_path: Path, mode: str) -> None:
+    async with running(tmp_path, mode) as bench:
         space = os.statvfs(tmp_path)
         if space.f_bavail < space.f_blocks // 20:
             pytest.skip("the disk of this machine is nearly full")
-        await hand.file(b"f", b"1")
+        await bench.file(b"f", b"1")
         assert not (tmp_path / ".glusterfs" / os.fsdecode(FILE)).exists()

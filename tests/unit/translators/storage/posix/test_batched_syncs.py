@@ -1,4 +1,4 @@
-"""storage/posix: the fsyncs that a heal asks for at the same time are one sync of the disk."""
+"""storage/posix: a heal's concurrent fsyncs are batched into one syncfs."""
 
 import errno
 import os
@@ -15,96 +15,96 @@ from volgraph.translators.storage.posix.fops import file_ops
 
 pytestmark = pytest.mark.anyio
 
-GATHERED = Call(pid=-6, xdata={BATCH_FSYNC_KEY: 1}, attributes=False)
+BATCHED = Call(pid=-6, xdata={BATCH_FSYNC_KEY: 1}, attributes=False)
 
 
-async def synced(hand: Hand, files: list[Gfid], call: Call = GATHERED) -> list[Outcome[Any]]:
-    """Ask for the fsync of each file before any has answered."""
-    answers = wind([], Translator.fsync, call, Fd(), 0)
+async def fsync_all(bench: Hand, files: list[Gfid], call: Call = BATCHED) -> list[Outcome[Any]]:
+    """Send an fsync for every file before awaiting any reply."""
+    pending = wind([], Translator.fsync, call, Fd(), 0)
     for gfid in files:
-        answers.wind([hand.brick], Translator.fsync, call, Fd(gfid, os.O_RDWR), 0)
-    return list(await answers.all())
+        pending.wind([bench.brick], Translator.fsync, call, Fd(gfid, os.O_RDWR), 0)
+    return list(await pending.all())
 
 
-async def some_files(hand: Hand) -> list[Gfid]:
-    return [await hand.file(b"f%d" % number, b"x") for number in range(5)]
+async def some_files(bench: Hand) -> list[Gfid]:
+    return [await bench.file(b"f%d" % number, b"x") for number in range(5)]
 
 
-async def test_many_files_are_one_sync(tmp_path: Path) -> None:
+async def test_concurrent_batched_fsyncs_cost_one_syncfs(tmp_path: Path) -> None:
     disk = Watched()
-    async with running(tmp_path, "xattr", seams_on(disk)) as hand:
-        files = await some_files(hand)
+    async with running(tmp_path, "xattr", seams_on(disk)) as bench:
+        files = await some_files(bench)
         disk.calls.clear()
 
-        assert all(outcome.ok for outcome in await synced(hand, files))
+        assert all(outcome.ok for outcome in await fsync_all(bench, files))
         assert disk.calls == ["syncfs"]
 
 
-async def test_a_caller_that_wants_attributes_gets_them(tmp_path: Path) -> None:
+async def test_batched_fsync_returns_attributes_on_request(tmp_path: Path) -> None:
     disk = Watched()
-    async with running(tmp_path, "xattr", seams_on(disk)) as hand:
-        files = await some_files(hand)
+    async with running(tmp_path, "xattr", seams_on(disk)) as bench:
+        files = await some_files(bench)
         disk.calls.clear()
-        replies = [outcome.reply for outcome in await synced(hand, files, Call(xdata=GATHERED.xdata))]
+        replies = [outcome.reply for outcome in await fsync_all(bench, files, Call(xdata=BATCHED.xdata))]
 
         assert [(reply.pre.gfid, reply.post.size) for reply in replies] == [(gfid, 1) for gfid in files]
         assert disk.calls == ["syncfs"]
 
 
-async def test_a_directory_is_synced_with_the_handles_of_all_that_is_in_it(tmp_path: Path) -> None:
+async def test_batched_fsyncdir_also_syncs_handles_of_entries(tmp_path: Path) -> None:
     disk = Watched()
-    async with running(tmp_path, "xattr", seams_on(disk)) as hand:
-        await some_files(hand)
+    async with running(tmp_path, "xattr", seams_on(disk)) as bench:
+        await some_files(bench)
         disk.calls.clear()
-        await hand.brick.fsyncdir(GATHERED, Fd(ROOT_GFID, is_dir=True))
+        await bench.brick.fsyncdir(BATCHED, Fd(ROOT_GFID, is_dir=True))
         assert disk.calls == ["syncfs"]
-        await hand.brick.fsyncdir(Call(), Fd(ROOT_GFID, is_dir=True))
+        await bench.brick.fsyncdir(Call(), Fd(ROOT_GFID, is_dir=True))
 
         assert disk.calls == ["syncfs", "fsync"]  # no handle is left to be synced
 
 
-async def test_an_error_is_told_to_all_and_once_more_to_the_next(tmp_path: Path) -> None:
-    """The kernel tells it once, and a file of the next sync may have been written already."""
+async def test_syncfs_error_fails_current_and_next_batch(tmp_path: Path) -> None:
+    """The kernel reports the error once, and it may concern a file of the next batch."""
     disk = Watched()
-    async with running(tmp_path, "xattr", seams_on(disk)) as hand:
-        files = await some_files(hand)
+    async with running(tmp_path, "xattr", seams_on(disk)) as bench:
+        files = await some_files(bench)
         disk.refused = "syncfs"
-        assert {outcome.errno for outcome in await synced(hand, files)} == {errno.EIO}
+        assert {outcome.errno for outcome in await fsync_all(bench, files)} == {errno.EIO}
         disk.refused = ""
-        assert {outcome.errno for outcome in await synced(hand, files)} == {errno.EIO}
+        assert {outcome.errno for outcome in await fsync_all(bench, files)} == {errno.EIO}
 
-        assert {outcome.errno for outcome in await synced(hand, files)} == {0}
+        assert {outcome.errno for outcome in await fsync_all(bench, files)} == {0}
 
 
-@pytest.mark.parametrize("why", ["not asked for", "an old kernel"])
-async def test_otherwise_each_file_is_synced_by_itself(
-    tmp_path: Path, why: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("reason", ["not requested", "an old kernel"])
+async def test_fsyncs_are_not_batched_unrequested_or_on_old_kernel(
+    tmp_path: Path, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if why == "an old kernel":
+    if reason == "an old kernel":
         monkeypatch.setattr(file_ops, "SYNCFS_ERRORS_SINCE", (99, 0))
     disk = Watched()
-    xdata = None if why == "not asked for" else GATHERED.xdata
-    async with running(tmp_path, "xattr", seams_on(disk)) as hand:
-        files = await some_files(hand)
+    xdata = None if reason == "not requested" else BATCHED.xdata
+    async with running(tmp_path, "xattr", seams_on(disk)) as bench:
+        files = await some_files(bench)
         disk.calls.clear()
-        await synced(hand, files, Call(xdata=xdata))
+        await fsync_all(bench, files, Call(xdata=xdata))
 
         assert disk.calls == ["fsync"] * len(files)
 
 
-async def test_a_brick_on_its_own_thread_syncs_each_file(tmp_path: Path) -> None:
+async def test_worker_mode_does_not_batch_fsyncs(tmp_path: Path) -> None:
     disk = Watched()
-    async with running(tmp_path, "xattr", seams_on(disk), io_mode="worker") as hand:
-        files = await some_files(hand)
+    async with running(tmp_path, "xattr", seams_on(disk), io_mode="worker") as bench:
+        files = await some_files(bench)
         disk.calls.clear()
-        await synced(hand, files)
+        await fsync_all(bench, files)
 
         assert disk.calls == ["fsync"] * len(files)
 
 
-async def test_a_brick_that_is_down_refuses(tmp_path: Path) -> None:
-    async with running(tmp_path, "xattr") as hand:
-        files = await some_files(hand)
-        hand.brick.go_down("the test")
+async def test_batched_fsync_on_offline_brick_fails_with_enotconn(tmp_path: Path) -> None:
+    async with running(tmp_path, "xattr") as bench:
+        files = await some_files(bench)
+        bench.brick.go_down("the test")
 
-        assert {outcome.errno for outcome in await synced(hand, files)} == {errno.ENOTCONN}
+        assert {outcome.errno for outcome in await fsync_all(bench, files)} == {errno.ENOTCONN}

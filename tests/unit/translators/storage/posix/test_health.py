@@ -1,4 +1,4 @@
-"""storage/posix: the health check takes a brick down and up again; and which writes a power loss may have lost."""
+"""storage/posix: health checks take a brick down and up again, and possible write loss makes it suspect."""
 
 import errno
 import os
@@ -30,8 +30,8 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 # --- the health check -------------------------------------------------------------------------------------------------
 
 
-class Failing(SickDisk):
-    """Fails calls on the file of the health check while it is told to."""
+class FailingCheckDisk(SickDisk):
+    """Fails to open the health check file while an errno is set."""
 
     def __init__(self, code: int = 0) -> None:
         self._code = code
@@ -45,19 +45,17 @@ class Failing(SickDisk):
         return call(*args, **more)
 
 
-OFTEN: dict[str, Any] = {"health_check_interval": 0.02}
+FREQUENT_CHECKS: dict[str, Any] = {"health_check_interval": 0.02}
 
 
 @in_both_modes
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
-async def test_a_check_that_fails_takes_the_brick_down_until_one_passes(
-    tmp_path: Path, mode: str, io_mode: str
-) -> None:
-    disk = Failing()
-    async with running(tmp_path, mode, seams_with(disk), io_mode=io_mode, **OFTEN) as hand:
-        brick = hand.brick
-        gfid = await hand.file(b"f", b"data")
-        fd, closed = await hand.opened(gfid), await hand.opened(gfid)
+async def test_failed_health_check_takes_brick_down_until_one_passes(tmp_path: Path, mode: str, io_mode: str) -> None:
+    disk = FailingCheckDisk()
+    async with running(tmp_path, mode, seams_with(disk), io_mode=io_mode, **FREQUENT_CHECKS) as bench:
+        brick = bench.brick
+        gfid = await bench.file(b"f", b"data")
+        fd, closed = await bench.opened(gfid), await bench.opened(gfid)
         await brick.lk(Call(client="a", lk_owner=b"a"), fd, LockCommand.SET, Flock())
         disk.fail(errno.EIO)
         await told(brick, State.DOWN)
@@ -72,7 +70,7 @@ async def test_a_check_that_fails_takes_the_brick_down_until_one_passes(
             lambda: brick.lk(Call(client="b", lk_owner=b"b"), fd, LockCommand.SET, Flock()),
             lambda: brick.stat(Call(), Loc(gfid)),
             lambda: brick.lookup(Call(), Loc(parent=ROOT_GFID, name=b"f")),
-            lambda: brick.mkdir(hand.call(), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0),
+            lambda: brick.mkdir(bench.call(), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0),
         ]
         for fop in fops:
             with fails(errno.ENOTCONN):
@@ -82,26 +80,24 @@ async def test_a_check_that_fails_takes_the_brick_down_until_one_passes(
         disk.fail(0)
         await told(brick, State.UP)
         assert bytes((await brick.readv(Call(), fd, 4, 0)).data) == b"data"
-        assert await hand.names() == [b"f"]
+        assert await bench.names() == [b"f"]
         await brick.lk(Call(client="b", lk_owner=b"b"), fd, LockCommand.SET, Flock())
-    async with running(tmp_path, mode) as hand:
-        assert not hand.brick.suspect
+    async with running(tmp_path, mode) as bench:
+        assert not bench.brick.suspect
 
 
 @in_both_modes
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
-async def test_an_fd_through_which_a_lock_was_held_when_the_brick_went_down_is_good_for_nothing_until_it_is_closed(
-    tmp_path: Path, mode: str, io_mode: str
-) -> None:
-    """The lock is forgotten, and another client may hold it by now."""
-    disk, own, third = Failing(), Call(client="a", lk_owner=b"a"), Call(client="a", lk_owner=b"c")
+async def test_fd_that_lost_lock_in_outage_fails_with_ebadfd(tmp_path: Path, mode: str, io_mode: str) -> None:
+    """The lock was dropped, and another client may hold it by now."""
+    disk, own, third = FailingCheckDisk(), Call(client="a", lk_owner=b"a"), Call(client="a", lk_owner=b"c")
     other = Call(client="b", lk_owner=b"b")
-    async with running(tmp_path, mode, seams_with(disk), io_mode=io_mode, **OFTEN) as hand:
-        brick, gfid = hand.brick, await hand.file(b"f", b"data")
-        held, closed, given_back, of_other = [await hand.opened(gfid) for _ in range(4)]
-        for fd, call, start in ((held, own, 0), (closed, own, 1), (given_back, third, 2), (of_other, other, 3)):
+    async with running(tmp_path, mode, seams_with(disk), io_mode=io_mode, **FREQUENT_CHECKS) as bench:
+        brick, gfid = bench.brick, await bench.file(b"f", b"data")
+        held, closed, unlocked, of_other = [await bench.opened(gfid) for _ in range(4)]
+        for fd, call, start in ((held, own, 0), (closed, own, 1), (unlocked, third, 2), (of_other, other, 3)):
             await brick.lk(call, fd, LockCommand.SET, Flock(LockType.WRITE, start, 1))
-        await brick.lk(third, given_back, LockCommand.SET, Flock(LockType.UNLOCK))
+        await brick.lk(third, unlocked, LockCommand.SET, Flock(LockType.UNLOCK))
         disk.fail(errno.EIO)
         await told(brick, State.DOWN)
         with fails(errno.ENOTCONN):
@@ -124,49 +120,51 @@ async def test_an_fd_through_which_a_lock_was_held_when_the_brick_went_down_is_g
         for fop in fops:
             with fails(errno.EBADFD):
                 await fop()
-        for fd in (given_back, of_other):
+        for fd in (unlocked, of_other):
             assert bytes((await brick.readv(other, fd, 4, 0)).data) == b"data"
         await brick.lk(other, of_other, LockCommand.SET, Flock(LockType.WRITE))
         brick.release(held)
-        again = await hand.opened(gfid)
+        again = await bench.opened(gfid)
         await brick.writev(own, again, b"D", 0)
-        assert await hand.read(gfid) == b"Data"
-        for fd in (again, given_back, of_other):
+        assert await bench.read(gfid) == b"Data"
+        for fd in (again, unlocked, of_other):
             brick.release(fd)
         await until(lambda: not brick._open_slots)
 
 
-async def test_a_check_that_is_late_takes_the_brick_down_and_is_waited_for(tmp_path: Path) -> None:
+async def test_hung_health_check_takes_brick_down_without_starting_another(tmp_path: Path) -> None:
     disk = HangingDisk(tmp_path)
-    async with running(tmp_path, "auto", seams_with(disk), health_check_timeout=TIMEOUT, **OFTEN) as hand:
+    async with running(tmp_path, "auto", seams_with(disk), health_check_timeout=TIMEOUT, **FREQUENT_CHECKS) as bench:
         async with timing_out(disk, "fdatasync"):
-            await told(hand.brick, State.DOWN)
-            assert "health-check-timeout" in hand.brick.health
+            await told(bench.brick, State.DOWN)
+            assert "health-check-timeout" in bench.brick.health
             checks = [each for each in threading.enumerate() if each.name.startswith("volgraph-pool")]
-        await told(hand.brick, State.UP)
-        assert hand.brick.health == "up"
+        await told(bench.brick, State.UP)
+        assert bench.brick.health == "up"
     assert len(checks) == 1
 
 
 @pytest.mark.both_loops
-async def test_an_fsync_that_hangs_is_answered_when_the_brick_goes_down(tmp_path: Path) -> None:
+async def test_hung_fsync_fails_with_enotconn_when_brick_goes_down(tmp_path: Path) -> None:
     disk = HangingDisk(tmp_path)
     seams = seams_with(disk)
-    async with running(tmp_path, "auto", seams, io_mode="inline", health_check_timeout=TIMEOUT, **OFTEN) as hand:
-        fd = await hand.opened(await hand.file(b"f"))
-        came: list[object] = []
+    async with running(
+        tmp_path, "auto", seams, io_mode="inline", health_check_timeout=TIMEOUT, **FREQUENT_CHECKS
+    ) as bench:
+        fd = await bench.opened(await bench.file(b"f"))
+        results: list[object] = []
         async with timing_out(disk, "fsync", "fdatasync", calls=4 + 1):  # the threads, and the check
-            answers = [hand.brick.fsync(Call(), fd) for _ in range(6)]
+            replies = [bench.brick.fsync(Call(), fd) for _ in range(6)]
             with anyio.fail_after(SECONDS):
-                came = await outcomes(answers)
-            assert hand.brick.state is State.DOWN
-        assert came == [errno.ENOTCONN] * 6
-        await told(hand.brick, State.UP)
-        await hand.brick.fsync(Call(), fd)
+                results = await outcomes(replies)
+            assert bench.brick.state is State.DOWN
+        assert results == [errno.ENOTCONN] * 6
+        await told(bench.brick, State.UP)
+        await bench.brick.fsync(Call(), fd)
 
 
-async def test_a_full_disk_is_well(tmp_path: Path) -> None:
-    class Full(SickDisk):
+async def test_enospc_does_not_fail_health_check(tmp_path: Path) -> None:
+    class FullDisk(SickDisk):
         def __init__(self) -> None:
             self.refused = 0
 
@@ -176,77 +174,77 @@ async def test_a_full_disk_is_well(tmp_path: Path) -> None:
                 raise OSError(errno.ENOSPC, "full")
             return call(*args, **more)
 
-    disk = Full()
-    async with running(tmp_path, "auto", seams_with(disk), **OFTEN) as hand:
+    disk = FullDisk()
+    async with running(tmp_path, "auto", seams_with(disk), **FREQUENT_CHECKS) as bench:
         await until(lambda: disk.refused >= 3)
-        assert hand.brick.health == "up"
+        assert bench.brick.health == "up"
 
 
-async def test_what_is_read_back_must_be_what_was_written(tmp_path: Path) -> None:
-    class Lying(SickDisk):
+async def test_health_check_fails_if_read_back_data_differs(tmp_path: Path) -> None:
+    class CorruptingDisk(SickDisk):
         def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
             data = call(*args, **more)
             return bytes(len(data)) if name == "pread" and args[1] == 31 else data
 
-    async with running(tmp_path, "auto", seams_with(Lying()), **OFTEN) as hand:
-        await told(hand.brick, State.DOWN)
-        assert "different data" in hand.brick.health
+    async with running(tmp_path, "auto", seams_with(CorruptingDisk()), **FREQUENT_CHECKS) as bench:
+        await told(bench.brick, State.DOWN)
+        assert "different data" in bench.brick.health
 
 
 @pytest.mark.parametrize("replaced", [False, True])
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
-async def test_a_brick_whose_directory_is_removed_or_replaced_goes_down_until_it_is_back(
+async def test_brick_is_down_while_its_directory_is_missing_or_replaced(
     tmp_path: Path, io_mode: str, replaced: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All the time for one and the same reason: who watches it is told one change."""
+    """The reason stays the same throughout, so a watcher sees one change."""
     reasons, go_down = list[tuple](), Posix.go_down
     monkeypatch.setattr(Posix, "go_down", lambda brick, *why: (reasons.append(why), go_down(brick, *why)))
-    home, away = tmp_path / "home", tmp_path / "away"
-    home.mkdir()
-    async with running(home, "auto", io_mode=io_mode, **OFTEN) as hand:
-        await hand.file(b"f", b"data")
-        home.rename(away)
+    mount_point, unmounted = tmp_path / "home", tmp_path / "away"
+    mount_point.mkdir()
+    async with running(mount_point, "auto", io_mode=io_mode, **FREQUENT_CHECKS) as bench:
+        await bench.file(b"f", b"data")
+        mount_point.rename(unmounted)
         if replaced:
-            home.mkdir()
-        await told(hand.brick, State.DOWN)
-        await until(lambda: len(reasons) > 2)  # the brick has let go of the disk, and looks for it anew
+            mount_point.mkdir()
+        await told(bench.brick, State.DOWN)
+        await until(lambda: len(reasons) > 2)  # the brick has closed the disk, and is trying to reopen it
         assert [code for _, code, *_ in set(reasons)] == [Code.BLANK if replaced else Code.UNMOUNTED]
         if replaced:
-            home.rmdir()
-        away.rename(home)
-        await told(hand.brick, State.UP)
-        assert await hand.names() == [b"f"]
+            mount_point.rmdir()
+        unmounted.rename(mount_point)
+        await told(bench.brick, State.UP)
+        assert await bench.names() == [b"f"]
 
 
-FOPS_THAT_SHOW_IT: dict[str, Callable[[Hand], Any]] = {
-    "lookup": lambda hand: hand.brick.lookup(Call(), Loc(parent=ROOT_GFID, name=b"none")),
-    "lookup of the root": lambda hand: hand.brick.lookup(Call(), Loc(ROOT_GFID)),
-    "mkdir": lambda hand: hand.brick.mkdir(hand.call(), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0),
+DETECTING_FOPS: dict[str, Callable[[Hand], Any]] = {
+    "lookup": lambda bench: bench.brick.lookup(Call(), Loc(parent=ROOT_GFID, name=b"none")),
+    "lookup of the root": lambda bench: bench.brick.lookup(Call(), Loc(ROOT_GFID)),
+    "mkdir": lambda bench: bench.brick.mkdir(bench.call(), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0),
 }
 
 
-@pytest.mark.parametrize("fop", FOPS_THAT_SHOW_IT)
-async def test_the_first_fop_that_misses_the_directory_of_the_brick_takes_it_down(tmp_path: Path, fop: str) -> None:
-    """Long before the next check of its disk."""
-    home = tmp_path / "home"
-    home.mkdir()
-    async with running(home, "auto", io_mode="inline") as hand:
-        assert await hand.names() == []
-        shutil.rmtree(home)
+@pytest.mark.parametrize("fop", DETECTING_FOPS)
+async def test_first_fop_on_deleted_brick_directory_takes_brick_down(tmp_path: Path, fop: str) -> None:
+    """It does not wait for the next health check."""
+    mount_point = tmp_path / "home"
+    mount_point.mkdir()
+    async with running(mount_point, "auto", io_mode="inline") as bench:
+        assert await bench.names() == []
+        shutil.rmtree(mount_point)
         with pytest.raises(OSError):
-            await FOPS_THAT_SHOW_IT[fop](hand)
-        await told(hand.brick, State.DOWN)
+            await DETECTING_FOPS[fop](bench)
+        await told(bench.brick, State.DOWN)
 
 
 @pytest.mark.both_loops
-async def test_interval_0_means_no_check(tmp_path: Path) -> None:
-    async with running(tmp_path, "auto", seams_with(Failing(errno.EIO)), health_check_interval=0) as hand:
+async def test_zero_interval_disables_health_checks(tmp_path: Path) -> None:
+    async with running(tmp_path, "auto", seams_with(FailingCheckDisk(errno.EIO)), health_check_interval=0) as bench:
         await anyio.sleep(0.05)
-        assert hand.brick.health == "up"
+        assert bench.brick.health == "up"
     assert not (tmp_path / ".glusterfs" / "health_check").exists()
 
 
-class Dying(SickDisk):
+class DyingDisk(SickDisk):
     """Once `dead`, fails every call with EIO, except those that only manage descriptors."""
 
     dead = False
@@ -258,31 +256,31 @@ class Dying(SickDisk):
 
 
 FOPS_ON_A_DEAD_DISK = {
-    "mkdir": lambda hand, fd: hand.brick.mkdir(hand.call(), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0),
-    "readv": lambda hand, fd: hand.brick.readv(Call(), fd, 4, 0),
-    "writev": lambda hand, fd: hand.brick.writev(Call(), fd, b"x", 0),
-    "fsync": lambda hand, fd: hand.brick.fsync(Call(), fd),
-    "fstat": lambda hand, fd: hand.brick.fstat(Call(), fd),
+    "mkdir": lambda bench, fd: bench.brick.mkdir(bench.call(), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0),
+    "readv": lambda bench, fd: bench.brick.readv(Call(), fd, 4, 0),
+    "writev": lambda bench, fd: bench.brick.writev(Call(), fd, b"x", 0),
+    "fsync": lambda bench, fd: bench.brick.fsync(Call(), fd),
+    "fstat": lambda bench, fd: bench.brick.fstat(Call(), fd),
 }
 
 
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
 @pytest.mark.parametrize("fop", FOPS_ON_A_DEAD_DISK)
 async def test_eio_triggers_a_check_even_with_interval_0(tmp_path: Path, io_mode: str, fop: str) -> None:
-    disk = Dying()
-    async with running(tmp_path, "auto", seams_with(disk), io_mode=io_mode, health_check_interval=0) as hand:
-        fd = await hand.opened(await hand.file(b"f", b"data"))
+    disk = DyingDisk()
+    async with running(tmp_path, "auto", seams_with(disk), io_mode=io_mode, health_check_interval=0) as bench:
+        fd = await bench.opened(await bench.file(b"f", b"data"))
         disk.dead = True
         with pytest.raises(OSError):
-            await FOPS_ON_A_DEAD_DISK[fop](hand, fd)
-        await told(hand.brick, State.DOWN)
+            await FOPS_ON_A_DEAD_DISK[fop](bench, fd)
+        await told(bench.brick, State.DOWN)
         disk.dead = False
 
 
-async def test_a_check_leaves_no_descriptor_and_writes_where_glusterfs_does(tmp_path: Path) -> None:
-    async with running(tmp_path, **OFTEN) as hand:
+async def test_health_check_uses_glusterfs_path_and_leaks_no_descriptor(tmp_path: Path) -> None:
+    async with running(tmp_path, **FREQUENT_CHECKS) as bench:
         file = tmp_path / ".glusterfs" / "health_check"
-        await until(lambda: hand.brick.space is not None)
+        await until(lambda: bench.brick.space is not None)
         descriptors, first = len(os.listdir("/proc/self/fd")), file.read_bytes()
         await until(lambda: file.read_bytes() != first)
         second = file.read_bytes()
@@ -292,28 +290,28 @@ async def test_a_check_leaves_no_descriptor_and_writes_where_glusterfs_does(tmp_
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
-async def test_a_brick_whose_disk_comes_later_comes_up(tmp_path: Path, io_mode: str) -> None:
-    """Only a directory that is a brick already comes up again: a new, empty brick in its place would be a surprise."""
+async def test_brick_comes_up_when_its_disk_is_mounted_late(tmp_path: Path, io_mode: str) -> None:
+    """Only an existing brick comes up late. An empty directory in its place must not become a new brick."""
     (tmp_path / "well").mkdir()
-    away, home = tmp_path / "away", tmp_path / "late"
-    home.mkdir()
-    async with running(home) as hand:
-        await hand.file(b"f", b"data")
-    home.rename(away)
-    late = Posix("late", directory=str(home), io_mode=io_mode, **OFTEN)
+    unmounted, mount_point = tmp_path / "away", tmp_path / "late"
+    mount_point.mkdir()
+    async with running(mount_point) as bench:
+        await bench.file(b"f", b"data")
+    mount_point.rename(unmounted)
+    late = Posix("late", directory=str(mount_point), io_mode=io_mode, **FREQUENT_CHECKS)
     async with Graph(Afr("mirror", [late, Posix("well", directory=str(tmp_path / "well"))])):
         assert late.state is State.DOWN
-        home.mkdir()
+        mount_point.mkdir()
         await anyio.sleep(0.1)
         assert late.state is State.DOWN
-        home.rmdir()
-        away.rename(home)
+        mount_point.rmdir()
+        unmounted.rename(mount_point)
         await told(late, State.UP)
-        assert await Hand(late, home).read(await Hand(late, home).find(b"f")) == b"data"
+        assert await Hand(late, mount_point).read(await Hand(late, mount_point).find(b"f")) == b"data"
 
 
-class Dead(SickDisk):
-    """Everything below a directory fails, however it is reached, as on a file system that was forced off."""
+class UnmountedDisk(SickDisk):
+    """Fails every call below a directory, like a file system that was forcibly unmounted."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = str(directory)
@@ -326,30 +324,32 @@ class Dead(SickDisk):
 
 
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
-async def test_a_brick_that_is_mounted_anew_is_opened_anew(tmp_path: Path, io_mode: str) -> None:
-    home, gone, new = (tmp_path / name for name in ("home", "gone", "new"))
+async def test_remounted_brick_is_reopened_and_old_fds_fail(tmp_path: Path, io_mode: str) -> None:
+    mount_point, gone, new = (tmp_path / name for name in ("home", "gone", "new"))
     new.mkdir()
-    async with running(new) as hand:
-        await hand.file(b"f", b"new")
-    home.mkdir()
-    async with running(home, "auto", seams_with(Dead(gone)), io_mode=io_mode, **OFTEN) as hand:
-        brick = hand.brick
-        fd = await hand.opened(await hand.file(b"f", b"old"))
-        home.rename(gone)
+    async with running(new) as bench:
+        await bench.file(b"f", b"new")
+    mount_point.mkdir()
+    async with running(
+        mount_point, "auto", seams_with(UnmountedDisk(gone)), io_mode=io_mode, **FREQUENT_CHECKS
+    ) as bench:
+        brick = bench.brick
+        fd = await bench.opened(await bench.file(b"f", b"old"))
+        mount_point.rename(gone)
         await told(brick, State.DOWN)
-        assert str(home) in brick.health
-        new.rename(home)
+        assert str(mount_point) in brick.health
+        new.rename(mount_point)
         await told(brick, State.UP)
-        assert await hand.read(await hand.find(b"f")) == b"new"
+        assert await bench.read(await bench.find(b"f")) == b"new"
         with fails(errno.EBADF):
             await brick.readv(Call(), fd, 4, 0)
         brick.release(fd)
-        await hand.names()
-        assert os.readlink(f"/proc/self/fd/{brick.brick.root_fd}") == str(home)
-    assert not _held(tmp_path)
+        await bench.names()
+        assert os.readlink(f"/proc/self/fd/{brick.brick.root_fd}") == str(mount_point)
+    assert not _open_fds_below(tmp_path)
 
 
-def _leads_below(fd: str, directory: Path) -> bool:
+def _points_below(fd: str, directory: Path) -> bool:
     try:
         return os.readlink(f"/proc/self/fd/{fd}").startswith(str(directory))
     except FileNotFoundError:
@@ -358,54 +358,54 @@ def _leads_below(fd: str, directory: Path) -> bool:
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
-async def test_an_ejected_disk_is_let_go_until_it_was_out(tmp_path: Path, io_mode: str) -> None:
-    home, away = tmp_path / "home", tmp_path / "away"
-    home.mkdir()
-    async with running(home, "auto", io_mode=io_mode, **OFTEN) as hand:
-        fd = await hand.opened(await hand.file(b"f", b"data"))
-        await hand.brick.eject()
-        await hand.brick.eject()
-        assert not _held(tmp_path)
-        assert b"clean 1" in (home / ".glusterfs" / "volgraph.owner").read_bytes().replace(b"\n", b" ")
+async def test_ejected_disk_stays_closed_until_replugged_or_undone(tmp_path: Path, io_mode: str) -> None:
+    mount_point, unmounted = tmp_path / "home", tmp_path / "away"
+    mount_point.mkdir()
+    async with running(mount_point, "auto", io_mode=io_mode, **FREQUENT_CHECKS) as bench:
+        fd = await bench.opened(await bench.file(b"f", b"data"))
+        await bench.brick.eject()
+        await bench.brick.eject()
+        assert not _open_fds_below(tmp_path)
+        assert b"clean 1" in (mount_point / ".glusterfs" / "volgraph.owner").read_bytes().replace(b"\n", b" ")
         await anyio.sleep(0.1)
-        (problem,) = hand.brick.diagnose()
+        (problem,) = bench.brick.diagnose()
         assert problem.code == Code.EJECTED
-        assert [remedy.argv for remedy in problem.remedies] == [("volgraph", "eject", "--undo", SPEC, hand.brick.name)]
+        assert [remedy.argv for remedy in problem.remedies] == [("volgraph", "eject", "--undo", SPEC, bench.brick.name)]
 
-        home.rename(away)
-        await until(lambda: hand.brick.fault.code != Code.EJECTED)
-        away.rename(home)
-        await told(hand.brick, State.UP)
-        assert bytes((await hand.brick.readv(Call(), fd, 4, 0)).data) == b"data"
-        hand.brick.release(fd)
-        assert await hand.names() == [b"f"]
+        mount_point.rename(unmounted)
+        await until(lambda: bench.brick.fault.code != Code.EJECTED)
+        unmounted.rename(mount_point)
+        await told(bench.brick, State.UP)
+        assert bytes((await bench.brick.readv(Call(), fd, 4, 0)).data) == b"data"
+        bench.brick.release(fd)
+        assert await bench.names() == [b"f"]
 
-        await hand.brick.eject()
-        await hand.brick.undo_eject()
-        assert await hand.names() == [b"f"]
+        await bench.brick.eject()
+        await bench.brick.undo_eject()
+        assert await bench.names() == [b"f"]
 
 
 @pytest.mark.both_loops
-async def test_a_disk_that_is_ejected_and_taken_back_during_a_check_comes_up(tmp_path: Path) -> None:
-    async with running(tmp_path) as hand, anyio.create_task_group() as group:
-        await hand.brick.eject()
-        group.start_soon(hand.brick.undo_eject)
+async def test_undo_eject_racing_with_health_check_brings_brick_up(tmp_path: Path) -> None:
+    async with running(tmp_path) as bench, anyio.create_task_group() as group:
+        await bench.brick.eject()
+        group.start_soon(bench.brick.undo_eject)
         await anyio.lowlevel.checkpoint()
-        hand.brick.check_passed()  # by the check that began before
-        await told(hand.brick, State.UP)
+        bench.brick.check_passed()  # by the check that began before
+        await told(bench.brick, State.UP)
 
 
-async def test_a_disk_that_was_unmounted_by_force_is_let_go(tmp_path: Path) -> None:
-    home = tmp_path / "home"
-    home.mkdir()
-    async with running(home, "auto", **OFTEN) as hand:
-        await hand.opened(await hand.file(b"f", b"data"))
-        home.rename(tmp_path / "away")
-        await until(lambda: not _held(tmp_path))
+async def test_brick_closes_descriptors_on_force_unmounted_disk(tmp_path: Path) -> None:
+    mount_point = tmp_path / "home"
+    mount_point.mkdir()
+    async with running(mount_point, "auto", **FREQUENT_CHECKS) as bench:
+        await bench.opened(await bench.file(b"f", b"data"))
+        mount_point.rename(tmp_path / "away")
+        await until(lambda: not _open_fds_below(tmp_path))
 
 
-class PulledOut(Failing):
-    """The kernel remembers the directories of the disk, and does not list the disk any more."""
+class UnpluggedDisk(FailingCheckDisk):
+    """An unplugged disk: the kernel still caches its directories, but no longer lists the device."""
 
     def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
         if self._code and name == "stat" and str(args[0]).startswith(f"{DISKS}/"):
@@ -413,48 +413,48 @@ class PulledOut(Failing):
         return super().called(name, call, args, more)
 
 
-async def test_a_disk_that_was_pulled_out_is_let_go_and_may_have_lost_writes(tmp_path: Path) -> None:
+async def test_unplugged_disk_is_closed_and_returns_as_suspect(tmp_path: Path) -> None:
     if not os.major(tmp_path.stat().st_dev):
         pytest.skip("this file system has no disk of its own")
-    disk = PulledOut()
-    async with running(tmp_path, "auto", seams_with(disk), **OFTEN) as hand:
-        await hand.file(b"f", b"data")
+    disk = UnpluggedDisk()
+    async with running(tmp_path, "auto", seams_with(disk), **FREQUENT_CHECKS) as bench:
+        await bench.file(b"f", b"data")
         disk.fail(errno.EIO)
-        await until(lambda: hand.brick.fault and hand.brick.fault.code == "unplugged")
-        assert not _held(tmp_path)
+        await until(lambda: bench.brick.fault and bench.brick.fault.code == "unplugged")
+        assert not _open_fds_below(tmp_path)
         disk.fail(0)
-        await told(hand.brick, State.UP)
-        assert hand.brick.suspect
+        await told(bench.brick, State.UP)
+        assert bench.brick.suspect
 
 
-async def test_a_disk_that_has_failed_and_was_unmounted_may_have_lost_writes(tmp_path: Path) -> None:
+async def test_disk_unmounted_after_failure_returns_as_suspect(tmp_path: Path) -> None:
     """The kernel still lists it, as it does an encrypted one whose cable was pulled."""
-    home, disk = tmp_path / "home", Failing()
-    home.mkdir()
-    async with running(home, "auto", seams_with(disk), **OFTEN) as hand:
-        await hand.file(b"f", b"data")
+    mount_point, disk = tmp_path / "home", FailingCheckDisk()
+    mount_point.mkdir()
+    async with running(mount_point, "auto", seams_with(disk), **FREQUENT_CHECKS) as bench:
+        await bench.file(b"f", b"data")
         disk.fail(errno.EIO)
-        await told(hand.brick, State.DOWN)
-        home.rename(tmp_path / "away")
-        await until(lambda: not _held(tmp_path))
+        await told(bench.brick, State.DOWN)
+        mount_point.rename(tmp_path / "away")
+        await until(lambda: not _open_fds_below(tmp_path))
         disk.fail(0)
-        (tmp_path / "away").rename(home)
-        await told(hand.brick, State.UP)
-        assert hand.brick.suspect
+        (tmp_path / "away").rename(mount_point)
+        await told(bench.brick, State.UP)
+        assert bench.brick.suspect
 
 
-class Mounted(Disk):
-    """A disk that was mounted so many times."""
+class MountIdDisk(Disk):
+    """A disk with a given mount id."""
 
-    def __init__(self, times: str) -> None:
-        self.times = times
+    def __init__(self, mount_id: str) -> None:
+        self.mount_id = mount_id
 
     def mounting_id(self, fd: int) -> str:
-        return self.times
+        return self.mount_id
 
 
 @pytest.mark.parametrize(
-    ("then", "now", "killed", "suspect"),
+    ("old_mount", "new_mount", "killed", "suspect"),
     [
         ("1", "2", True, True),
         ("1", "1", True, False),
@@ -463,31 +463,33 @@ class Mounted(Disk):
         ("1", "", True, False),
     ],
 )
-async def test_a_disk_that_was_mounted_anew_since_an_unclean_end(tmp_path: Path, then, now, killed, suspect) -> None:
+async def test_remount_after_unclean_shutdown_makes_brick_suspect(
+    tmp_path: Path, old_mount, new_mount, killed, suspect
+) -> None:
     record = tmp_path / ".glusterfs" / "volgraph.owner"
-    async with running(tmp_path, "auto", seams_with(Mounted(then))):
+    async with running(tmp_path, "auto", seams_with(MountIdDisk(old_mount))):
         held = record.read_bytes()
     if killed:
         record.write_bytes(held)
-    async with running(tmp_path, "auto", seams_with(Mounted(now))) as hand:
-        assert hand.brick.suspect == suspect
+    async with running(tmp_path, "auto", seams_with(MountIdDisk(new_mount))) as bench:
+        assert bench.brick.suspect == suspect
 
 
-async def test_a_disk_that_was_unmounted_by_force_has_lost_nothing(tmp_path: Path) -> None:
-    home, disk = tmp_path / "home", Mounted("1")
-    home.mkdir()
-    async with running(home, "auto", seams_with(disk), **OFTEN) as hand:
-        await hand.file(b"f", b"data")
-        home.rename(tmp_path / "away")
-        await until(lambda: not _held(tmp_path))
-        disk.times = "2"
-        (tmp_path / "away").rename(home)
-        await told(hand.brick, State.UP)
-        assert not hand.brick.suspect
+async def test_force_unmounted_healthy_disk_is_not_suspect(tmp_path: Path) -> None:
+    mount_point, disk = tmp_path / "home", MountIdDisk("1")
+    mount_point.mkdir()
+    async with running(mount_point, "auto", seams_with(disk), **FREQUENT_CHECKS) as bench:
+        await bench.file(b"f", b"data")
+        mount_point.rename(tmp_path / "away")
+        await until(lambda: not _open_fds_below(tmp_path))
+        disk.mount_id = "2"
+        (tmp_path / "away").rename(mount_point)
+        await told(bench.brick, State.UP)
+        assert not bench.brick.suspect
 
 
-def _held(directory: Path) -> list[str]:
-    return [fd for fd in os.listdir("/proc/self/fd") if _leads_below(fd, directory)]
+def _open_fds_below(directory: Path) -> list[str]:
+    return [fd for fd in os.listdir("/proc/self/fd") if _points_below(fd, directory)]
 
 
 # --- suspect ----------------------------------------------------------------------------------------------------------
@@ -495,28 +497,26 @@ def _held(directory: Path) -> list[str]:
 
 @in_both_modes
 @pytest.mark.parametrize("into", [False, True])
-async def test_a_backup_that_is_restored_while_the_brick_is_in_use_is_suspect(
-    tmp_path: Path, mode: str, into: bool
-) -> None:
-    """`into` the same directory, or in its place. A mirror would take the old files for present ones."""
-    place, backup = tmp_path / "brick", tmp_path / "backup"
-    place.mkdir()
-    async with running(place, mode, **OFTEN) as hand:
-        await hand.file(b"f", b"old")
-        checked = place / ".glusterfs/health_check"
+async def test_backup_restored_under_running_brick_makes_it_suspect(tmp_path: Path, mode: str, into: bool) -> None:
+    """The backup is copied `into` the directory, or replaces it. A mirror would treat its files as current."""
+    root, backup = tmp_path / "brick", tmp_path / "backup"
+    root.mkdir()
+    async with running(root, mode, **FREQUENT_CHECKS) as bench:
+        await bench.file(b"f", b"old")
+        checked = root / ".glusterfs/health_check"
         await until(checked.exists)
-        shutil.copytree(place, backup, symlinks=True)
+        shutil.copytree(root, backup, symlinks=True)
         before = (backup / ".glusterfs/health_check").read_bytes()
         await until(lambda: checked.read_bytes() > before)
-        assert not hand.brick.suspect
+        assert not bench.brick.suspect
         if not into:
-            place.rename(tmp_path / "removed")
-        subprocess.run(["cp", "-a", f"{backup}/.", place], check=True)
-        await until(lambda: hand.brick.suspect)
+            root.rename(tmp_path / "removed")
+        subprocess.run(["cp", "-a", f"{backup}/.", root], check=True)
+        await until(lambda: bench.brick.suspect)
 
 
-class Booted(Disk):
-    """The machine as it is after another boot."""
+class RebootedDisk(Disk):
+    """A disk as seen after a reboot."""
 
     def boot_id(self) -> str:
         return "another-boot"
@@ -524,35 +524,35 @@ class Booted(Disk):
 
 @in_both_modes
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
-async def test_suspicion_lasts_until_a_healer_lifts_it(tmp_path: Path, mode: str, io_mode: str) -> None:
+async def test_suspect_flag_persists_until_healer_clears_it(tmp_path: Path, mode: str, io_mode: str) -> None:
     record = tmp_path / ".glusterfs" / "volgraph.owner"
-    async with running(tmp_path, mode) as hand:
+    async with running(tmp_path, mode) as bench:
         held = record.read_bytes()
     record.write_bytes(held)
-    lift = {"volgraph.suspect": b"0"}
-    for _ in range(2):  # a clean end alone changes nothing
-        async with running(tmp_path, mode, seams_with(Booted()), io_mode=io_mode) as hand:
-            assert hand.brick.health == "up, suspect"
+    clear_flag = {"volgraph.suspect": b"0"}
+    for _ in range(2):  # a clean shutdown does not clear it
+        async with running(tmp_path, mode, seams_with(RebootedDisk()), io_mode=io_mode) as bench:
+            assert bench.brick.health == "up, suspect"
             for call in (Call(), Call(pid=7), Call(pid=-6, uid=7)):
                 with fails(errno.EPERM):
-                    await hand.brick.setxattr(call, Loc(ROOT_GFID), lift)
+                    await bench.brick.setxattr(call, Loc(ROOT_GFID), clear_flag)
             with fails(errno.EINVAL):
-                await hand.brick.setxattr(Call(pid=-6), Loc(ROOT_GFID), {"volgraph.suspect": b"1"})
+                await bench.brick.setxattr(Call(pid=-6), Loc(ROOT_GFID), {"volgraph.suspect": b"1"})
             with fails(errno.EINVAL):
-                await hand.brick.setxattr(Call(pid=-6), Loc(await hand.dir(b"d%d" % hand.gfid()[-1])), lift)
-    async with running(tmp_path, mode, seams_with(Booted()), io_mode=io_mode) as hand:
-        await hand.brick.setxattr(Call(pid=-6), Loc(ROOT_GFID), lift)
-        assert hand.brick.health == "up"
-        assert (await hand.brick.lookup(Call(), Loc(ROOT_GFID))).xdata is None
+                await bench.brick.setxattr(Call(pid=-6), Loc(await bench.dir(b"d%d" % bench.gfid()[-1])), clear_flag)
+    async with running(tmp_path, mode, seams_with(RebootedDisk()), io_mode=io_mode) as bench:
+        await bench.brick.setxattr(Call(pid=-6), Loc(ROOT_GFID), clear_flag)
+        assert bench.brick.health == "up"
+        assert (await bench.brick.lookup(Call(), Loc(ROOT_GFID))).xdata is None
         held = record.read_bytes()
     record.write_bytes(held)
-    async with running(tmp_path, mode, seams_with(Booted())) as hand:
-        assert hand.brick.health == "up", "lifted, whatever end it came to after that"
+    async with running(tmp_path, mode, seams_with(RebootedDisk())) as bench:
+        assert bench.brick.health == "up", "the flag must stay cleared after a later kill"
 
 
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
-async def test_a_full_disk_shows(tmp_path: Path, io_mode: str) -> None:
-    async with running(tmp_path, reserve="100%", io_mode=io_mode) as hand:
+async def test_full_disk_is_reported_in_brick_health(tmp_path: Path, io_mode: str) -> None:
+    async with running(tmp_path, reserve="100%", io_mode=io_mode) as bench:
         with fails(errno.ENOSPC):
-            await hand.file(b"f")
-        assert hand.brick.health == "up, full"
+            await bench.file(b"f")
+        assert bench.brick.health == "up, full"

@@ -1,4 +1,4 @@
-"""storage/posix: where system calls are made, which must not change the answers."""
+"""storage/posix: the I/O mode selects the thread for system calls, and must not change the replies."""
 
 import os
 import sys
@@ -20,11 +20,11 @@ from volgraph.translators import Posix
 pytestmark = pytest.mark.anyio
 
 
-# --- worker mode: the same answers ------------------------------------------------------------------------------------
+# --- worker mode -----------------------------------------------------------------------------------------------------
 
 
-async def test_every_call_of_a_worker_brick_is_made_on_its_own_thread(tmp_path: Path) -> None:
-    class Where(SickDisk):
+async def test_worker_mode_makes_all_system_calls_on_one_worker_thread(tmp_path: Path) -> None:
+    class ThreadRecordingDisk(SickDisk):
         def __init__(self) -> None:
             self._threads: set[int] = set()
 
@@ -32,22 +32,22 @@ async def test_every_call_of_a_worker_brick_is_made_on_its_own_thread(tmp_path: 
             self._threads.add(threading.get_ident())
             return call(*args, **more)
 
-    disk = Where()
+    disk = ThreadRecordingDisk()
     brick = Posix("brick", directory=str(tmp_path), io_mode="worker")
     graph = Graph(brick, seams_with(disk))  # here the mount table may be read
     disk._threads.clear()
     async with graph:
-        hand = Hand(brick, tmp_path)
-        await brick.fsync(Call(), await hand.opened(await hand.file(b"f", b"x" * 5000)))
-        await brick.setattr(Call(), Loc(await hand.find(b"f")), volgraph.graph.NewAttributes(size=1, mode=0o600))
-        await hand.names()
+        bench = Hand(brick, tmp_path)
+        await brick.fsync(Call(), await bench.opened(await bench.file(b"f", b"x" * 5000)))
+        await brick.setattr(Call(), Loc(await bench.find(b"f")), volgraph.graph.NewAttributes(size=1, mode=0o600))
+        await bench.names()
         await brick.inodelk(Call(lk_owner=b"o"), "d", Loc(ROOT_GFID), LockCommand.SET, Flock())
     assert len(disk._threads) == 1
     assert threading.get_ident() not in disk._threads
 
 
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
-async def test_a_subclass_may_override_a_fop_and_call_others(tmp_path: Path, io_mode: str) -> None:
+async def test_subclass_fop_override_may_call_other_fops(tmp_path: Path, io_mode: str) -> None:
     class Doubling(Posix):
         def readlink(self, call: Call, loc: Loc, size: int) -> Any:
             self.stat(call, loc)
@@ -57,9 +57,9 @@ async def test_a_subclass_may_override_a_fop_and_call_others(tmp_path: Path, io_
 
     brick = Doubling("brick", directory=str(tmp_path), io_mode=io_mode)
     async with Graph(brick):
-        hand = Hand(brick, tmp_path)
-        await hand.symlink(b"s", b"ab")
-        assert (await brick.readlink(Call(), Loc(await hand.find(b"s")), 100)).target == b"abab"
+        bench = Hand(brick, tmp_path)
+        await bench.symlink(b"s", b"ab")
+        assert (await brick.readlink(Call(), Loc(await bench.find(b"s")), 100)).target == b"abab"
 
 
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
@@ -93,8 +93,8 @@ async def test_async_and_lock_overrides_run_on_the_event_loop(tmp_path: Path, io
 
     brick = Watching("brick", directory=str(tmp_path), io_mode=io_mode, health_check_interval=0)
     async with Graph(brick, seams_with(Recording())):
-        hand = Hand(brick, tmp_path)
-        fd = await hand.opened(await hand.file(b"f"))
+        bench = Hand(brick, tmp_path)
+        fd = await bench.opened(await bench.file(b"f"))
         await brick.writev(Call(), fd, b"ab", 0)
         assert (threads["pwrite"] == loop) == (io_mode == "inline")
         assert (await brick.readv(Call(), fd, 9, 0)).data == b"AB"
@@ -104,7 +104,7 @@ async def test_async_and_lock_overrides_run_on_the_event_loop(tmp_path: Path, io
 
 
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
-async def test_a_debugger_stops_in_the_fops_of_posix(tmp_path: Path, io_mode: str) -> None:
+async def test_trace_function_sees_posix_fops_in_both_io_modes(tmp_path: Path, io_mode: str) -> None:
     entered = set()
     async with Graph(brick := Posix("brick", directory=str(tmp_path), io_mode=io_mode)):
         tracer = sys.gettrace()
@@ -117,10 +117,10 @@ async def test_a_debugger_stops_in_the_fops_of_posix(tmp_path: Path, io_mode: st
     assert Posix.lookup.__code__ in entered
 
 
-# --- which mode -------------------------------------------------------------------------------------------------------
+# --- selecting the mode ----------------------------------------------------------------------------------------------
 
 
-class Mounted(Disk):
+class MountTableDisk(Disk):
     """A machine with these mounts. The test fails if a path on a file system that may hang is touched."""
 
     def __init__(self, table: str, untouchable: Path) -> None:
@@ -139,7 +139,7 @@ class Mounted(Disk):
     [("ext4", False), ("nfs4", True), ("fuse.glusterfs", True), ("fuseblk", False), ("cifs", True), ("9p", True)],
 )
 @pytest.mark.parametrize("through", ["the mount", "a symlink"])
-async def test_auto_goes_by_the_mount_table_and_touches_nothing(
+async def test_auto_io_mode_uses_mount_table_without_touching_mount(
     tmp_path: Path, kind: str, worker: bool, through: str
 ) -> None:
     mount = tmp_path / "with space"
@@ -149,15 +149,15 @@ async def test_auto_goes_by_the_mount_table_and_touches_nothing(
     directory = brick_directory if through == "the mount" else tmp_path / "link" / "brick"
     escaped = str(mount).replace(" ", "\\040")
     table = f"20 1 0:5 / / rw - ext4 /dev/root rw\n33 20 0:9 / {escaped} rw,relatime shared:1 - {kind} server:/x rw\n"
-    disk = Mounted(table, mount if worker else tmp_path / "nowhere")
+    disk = MountTableDisk(table, mount if worker else tmp_path / "nowhere")
     brick = Posix("brick", directory=str(directory))
     async with Graph(brick, seams_with(disk)):
         assert brick._on_worker is worker
 
 
 @pytest.mark.parametrize(("option", "worker"), [("inline", False), ("worker", True)])
-async def test_a_mode_that_is_given_counts_whatever_is_mounted(tmp_path: Path, option: str, worker: bool) -> None:
+async def test_explicit_io_mode_overrides_mount_type(tmp_path: Path, option: str, worker: bool) -> None:
     table = f"33 20 0:9 / {tmp_path} rw - {'ext4' if worker else 'nfs'} x rw\n"
     brick = Posix("brick", directory=str(tmp_path), io_mode=option)
-    async with Graph(brick, seams_with(Mounted(table, tmp_path / "nowhere"))):
+    async with Graph(brick, seams_with(MountTableDisk(table, tmp_path / "nowhere"))):
         assert brick._on_worker is worker

@@ -14,11 +14,11 @@ from volgraph.graph.status import remedies_of
 
 pytestmark = pytest.mark.anyio
 
-MARK = "trusted.afr.b"
+PENDING_KEY = "trusted.afr.b"
 
 
-class Fat(Disk):
-    """A disk with neither hard links nor symlinks. Linux's own drivers say EPERM, those in FUSE ENOSYS."""
+class FatDisk(Disk):
+    """A disk with neither hard links nor symlinks. Kernel drivers return EPERM, and FUSE drivers ENOSYS."""
 
     def __init__(self, code: int, mount_point: Path) -> None:
         self._code, self._mount_point = code, mount_point
@@ -32,39 +32,39 @@ class Fat(Disk):
 
 
 @pytest.mark.parametrize("code", [errno.EPERM, errno.ENOSYS, errno.EOPNOTSUPP])
-async def test_a_disk_without_symlinks_is_refused_by_the_name_of_its_file_system(tmp_path: Path, code: int) -> None:
+async def test_disk_without_symlinks_is_refused_naming_its_file_system(tmp_path: Path, code: int) -> None:
     with pytest.raises(OSError) as caught:
-        async with running(tmp_path, seams=seams_with(Fat(code, tmp_path))):
+        async with running(tmp_path, seams=seams_with(FatDisk(code, tmp_path))):
             pass
 
-    said = str(caught.value)
+    message = str(caught.value)
     assert caught.value.errno == errno.EINVAL
-    assert all(each in said for each in (str(tmp_path), "(exfat)"))
+    assert all(each in message for each in (str(tmp_path), "(exfat)"))
     assert "ext4" in remedies_of(caught.value)[0].purpose
-    assert "\n" not in said
+    assert "\n" not in message
     assert list(tmp_path.iterdir()) == []  # nothing was left on it
 
 
-async def test_a_brick_that_was_begun_on_such_a_disk_is_refused_just_so(tmp_path: Path) -> None:
+async def test_half_initialized_brick_without_symlink_support_is_refused(tmp_path: Path) -> None:
     (tmp_path / ".glusterfs/unlink").mkdir(parents=True)
     with pytest.raises(OSError, match="symbolic links"):
-        async with running(tmp_path, seams=seams_with(Fat(errno.EPERM, tmp_path))):
+        async with running(tmp_path, seams=seams_with(FatDisk(errno.EPERM, tmp_path))):
             pass
 
 
-class Secretive(Disk):
-    """As NTFS-3G: attributes called `trusted.` are kept, and not listed."""
+class UnlistedXattrsDisk(Disk):
+    """Like NTFS-3G: stores `trusted.` xattrs, but does not list them."""
 
     def listxattr(self, at: Any, **more: Any) -> list[str]:  # type: ignore[override]
         return [name for name in Disk.listxattr(at, **more) if not name.startswith("trusted.")]
 
 
 @pytest.mark.skipif(not AS_ROOT, reason="needs trusted.* attributes")
-async def test_marks_are_not_kept_where_they_would_not_be_found_again(tmp_path: Path) -> None:
-    async with running(tmp_path, seams=seams_with(Secretive())) as hand:
-        loc = Loc(await hand.file(b"f"))
-        await hand.brick.xattrop(hand.call(), loc, XattropKind.ADD_ARRAY, {MARK: bytes(11) + b"\1"})
-        found = await hand.brick.xattrop(hand.call(), loc, XattropKind.ADD_ARRAY, {MARK: bytes(12)})
+async def test_sidecar_is_used_if_trusted_xattrs_are_not_listed(tmp_path: Path) -> None:
+    async with running(tmp_path, seams=seams_with(UnlistedXattrsDisk())) as bench:
+        loc = Loc(await bench.file(b"f"))
+        await bench.brick.xattrop(bench.call(), loc, XattropKind.ADD_ARRAY, {PENDING_KEY: bytes(11) + b"\1"})
+        found = await bench.brick.xattrop(bench.call(), loc, XattropKind.ADD_ARRAY, {PENDING_KEY: bytes(12)})
 
-    assert found.values == {MARK: bytes(11) + b"\1"}
+    assert found.values == {PENDING_KEY: bytes(11) + b"\1"}
     assert (tmp_path / ".glusterfs/volgraph.metadata").read_text() == "sidecar\n"

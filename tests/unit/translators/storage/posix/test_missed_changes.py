@@ -1,4 +1,4 @@
-"""storage/posix: how the record of what other copies missed is kept on the disk."""
+"""storage/posix: the on-disk format of the journal of missed changes."""
 
 import errno
 import os
@@ -40,86 +40,86 @@ NEW = PreImage(ROOT_GFID, 6, 8_000_000)
 NAMES = ".glusterfs/indices/entry-changes"
 
 
-async def count(hand: Hand, key: str, *missed: MissedChange) -> None:
-    await hand.brick.xattrop(Call(xdata={MISSED_KEY: pack(missed)}), ROOT_LOC, XattropKind.ADD_ARRAY, {key: UP})
+async def blame(bench: Hand, key: str, *missed: MissedChange) -> None:
+    await bench.brick.xattrop(Call(xdata={MISSED_KEY: pack(missed)}), ROOT_LOC, XattropKind.ADD_ARRAY, {key: UP})
 
 
-async def record(hand: Hand) -> list[MissedChange]:
+async def read_journal(bench: Hand) -> list[MissedChange]:
     call = Call(xdata={MISSED_KEY: page_of(ROOT_GFID)})
-    return list(unpack((await hand.brick.getxattr(call, ROOT_LOC, MISSED_KEY)).values[MISSED_KEY]))
+    return list(unpack((await bench.brick.getxattr(call, ROOT_LOC, MISSED_KEY)).values[MISSED_KEY]))
 
 
 def texts(directory: Path) -> dict[str, str]:
-    folder = directory / NAMES / ROOT_GFID.text
-    return {name: os.readlink(folder / name) for name in os.listdir(folder)}
+    journal = directory / NAMES / ROOT_GFID.text
+    return {name: os.readlink(journal / name) for name in os.listdir(journal)}
 
 
 @in_both_modes
-async def test_an_entry_is_a_symlink_that_ext4_keeps_in_its_inode(tmp_path: Path, mode: str) -> None:
-    async with running(tmp_path, mode) as hand:
-        file = await hand.file(b"f")
-        await count(hand, KEY_B, MissedChange(b"x", B, OLD), MissedChange(b"y", B, NOTHING))
+async def test_journal_entry_is_symlink_short_enough_for_ext4_inode(tmp_path: Path, mode: str) -> None:
+    async with running(tmp_path, mode) as bench:
+        file = await bench.file(b"f")
+        await blame(bench, KEY_B, MissedChange(b"x", B, OLD), MissedChange(b"y", B, NOTHING))
         assert texts(tmp_path) == {"x": f"{B}:{OLD.text}", "y": f"{B}:-"}
-        await count(hand, KEY_C, MissedChange(b"x", C, OLD), MissedChange(b"y", C, NEW))
+        await blame(bench, KEY_C, MissedChange(b"x", C, OLD), MissedChange(b"y", C, NEW))
         assert texts(tmp_path) == {"x": f"{B}{C}:{OLD.text}", "y": f"{B}:-,{C}:{NEW.text}"}
         assert max(map(len, texts(tmp_path).values())) < 60
 
         call = Call(xdata={MISSED_KEY: pack([MissedChange(b"", B, OLD)])})
-        await hand.brick.xattrop(call, Loc(file), XattropKind.ADD_ARRAY, {KEY_B: UP})
+        await bench.brick.xattrop(call, Loc(file), XattropKind.ADD_ARRAY, {KEY_B: UP})
         contents = tmp_path / ".glusterfs/indices/volgraph-contents"
         assert os.readlink(contents / file.text) == f"{B}:{OLD.text}"
 
-        await hand.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"f"))
-        await hand.brick.removexattr(Call(xdata={MISSED_KEY: part_of(ROOT_GFID, B)}), ROOT_LOC, MISSED_KEY)
-        await hand.brick.removexattr(Call(xdata={MISSED_KEY: part_of(ROOT_GFID, C)}), ROOT_LOC, MISSED_KEY)
+        await bench.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"f"))
+        await bench.brick.removexattr(Call(xdata={MISSED_KEY: part_of(ROOT_GFID, B)}), ROOT_LOC, MISSED_KEY)
+        await bench.brick.removexattr(Call(xdata={MISSED_KEY: part_of(ROOT_GFID, C)}), ROOT_LOC, MISSED_KEY)
         assert os.listdir(contents) == os.listdir(tmp_path / NAMES) == []
 
 
-async def test_names_that_glusterfs_has_listed_were_missed_by_every_copy(tmp_path: Path) -> None:
-    async with running(tmp_path) as hand:
-        await count(hand, KEY_B)
-    folder = tmp_path / NAMES / ROOT_GFID.text
-    folder.mkdir(parents=True)
+async def test_glusterfs_entry_index_reads_as_missed_by_all_replicas(tmp_path: Path) -> None:
+    async with running(tmp_path) as bench:
+        await blame(bench, KEY_B)
+    journal = tmp_path / NAMES / ROOT_GFID.text
+    journal.mkdir(parents=True)
     empty = tmp_path / NAMES / "entry-changes-5e0c7cd9-9b6d-4d11-8a0b-2f6d7a9c5b01"
     empty.touch()
     for name in (b"a", b"\n", b"n" * 255, b"\xff\xfe"):
-        os.link(empty, os.fsencode(folder) + b"/" + name)
+        os.link(empty, os.fsencode(journal) + b"/" + name)
 
-    async with running(tmp_path) as hand:
+    async with running(tmp_path) as bench:
         listed = [MissedChange(name, ALL_REPLICAS, UNKNOWN) for name in (b"\n", b"a", b"n" * 255, b"\xff\xfe")]
-        assert await record(hand) == listed
-        await count(hand, KEY_B, MissedChange(b"a", B, OLD))
-        assert await record(hand) == listed
-        await hand.brick.removexattr(Call(xdata={MISSED_KEY: part_of(ROOT_GFID)}), ROOT_LOC, MISSED_KEY)
+        assert await read_journal(bench) == listed
+        await blame(bench, KEY_B, MissedChange(b"a", B, OLD))
+        assert await read_journal(bench) == listed
+        await bench.brick.removexattr(Call(xdata={MISSED_KEY: part_of(ROOT_GFID)}), ROOT_LOC, MISSED_KEY)
         assert os.listdir(tmp_path / NAMES) == [empty.name]
 
 
 @in_both_modes
-async def test_what_a_crash_has_left_of_the_record_is_swept_away(tmp_path: Path, mode: str) -> None:
+async def test_sweep_after_crash_removes_orphaned_journal_entries(tmp_path: Path, mode: str) -> None:
     contents = tmp_path / ".glusterfs/indices/volgraph-contents"
-    async with running(tmp_path, mode) as hand:
-        files = [await hand.file(b"stays"), await hand.file(b"goes")]
+    async with running(tmp_path, mode) as bench:
+        files = [await bench.file(b"stays"), await bench.file(b"goes")]
         for file in files:
             call = Call(xdata={MISSED_KEY: pack([MissedChange(b"", B, OLD)])})
-            await hand.brick.xattrop(call, Loc(file), XattropKind.ADD_ARRAY, {KEY_B: UP})
+            await bench.brick.xattrop(call, Loc(file), XattropKind.ADD_ARRAY, {KEY_B: UP})
         text = os.readlink(contents / files[1].text)
-        await hand.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"goes"))
+        await bench.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"goes"))
     os.symlink(text, contents / files[1].text)
     os.symlink(text, tmp_path / ".glusterfs/volgraph.new/missed")
     killed(tmp_path)
-    async with running(tmp_path, mode) as hand:
-        await until(lambda: hand.brick.brick.owner.swept)
-        assert len(os.listdir(contents)) == 2  # the copy that is behind may have the file under an old name
-        await hand.brick.removexattr(Call(), Loc(files[0]), KEY_B)
+    async with running(tmp_path, mode) as bench:
+        await until(lambda: bench.brick.brick.owner.swept)
+        assert len(os.listdir(contents)) == 2  # the stale replica may have the file under an old name
+        await bench.brick.removexattr(Call(), Loc(files[0]), KEY_B)
     killed(tmp_path)
-    async with running(tmp_path, mode) as hand:
-        await until(lambda: hand.brick.brick.owner.swept)
+    async with running(tmp_path, mode) as bench:
+        await until(lambda: bench.brick.brick.owner.swept)
         assert os.listdir(contents) == [files[0].text]
         assert os.listdir(tmp_path / ".glusterfs/volgraph.new") == []
 
 
 class FullDisk(SickDisk):
-    """Makes no symlink any more, nor folders for them."""
+    """Fails symlink and mkdir while `code` is set."""
 
     code = 0
 
@@ -130,28 +130,30 @@ class FullDisk(SickDisk):
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EPERM])
-async def test_a_change_is_counted_though_there_is_no_room_to_say_what_it_was(tmp_path: Path, code: int) -> None:
+async def test_blame_is_counted_even_without_space_for_journal_entry(tmp_path: Path, code: int) -> None:
     disk = FullDisk()
-    async with running(tmp_path, seams=seams_with(disk)) as hand:
+    async with running(tmp_path, seams=seams_with(disk)) as bench:
         disk.code = code
-        await count(hand, KEY_B, MissedChange(b"x", B, OLD))
-        assert await record(hand) == []
+        await blame(bench, KEY_B, MissedChange(b"x", B, OLD))
+        assert await read_journal(bench) == []
         disk.code = 0
-        await count(hand, KEY_B, MissedChange(b"x", B, OLD), MissedChange(b"y", B, NOTHING))
+        await blame(bench, KEY_B, MissedChange(b"x", B, OLD), MissedChange(b"y", B, NOTHING))
         disk.code = code
-        await count(hand, KEY_C, MissedChange(b"x", C, OLD), MissedChange(b"y", B, OLD), MissedChange(b"z", B, OLD))
-        assert await record(hand) == [MissedChange(b"x", B, OLD)], "what stood there stands there no more"
+        await blame(bench, KEY_C, MissedChange(b"x", C, OLD), MissedChange(b"y", B, OLD), MissedChange(b"z", B, OLD))
+        assert await read_journal(bench) == [MissedChange(b"x", B, OLD)], (
+            "an entry that cannot be updated must be dropped"
+        )
         disk.code = 0
         for key, times in {KEY_B: 2, KEY_C: 1}.items():
-            assert (await hand.brick.getxattr(Call(), ROOT_LOC, key)).values[key][3] == times
+            assert (await bench.brick.getxattr(Call(), ROOT_LOC, key)).values[key][3] == times
 
 
-async def test_another_error_of_the_disk_fails_the_count(tmp_path: Path) -> None:
+async def test_eio_on_journal_write_fails_the_xattrop(tmp_path: Path) -> None:
     disk = FullDisk()
-    async with running(tmp_path, seams=seams_with(disk)) as hand:
+    async with running(tmp_path, seams=seams_with(disk)) as bench:
         disk.code = errno.EIO
         with pytest.raises(OSError):
-            await count(hand, KEY_B, MissedChange(b"x", B, OLD))
+            await blame(bench, KEY_B, MissedChange(b"x", B, OLD))
         disk.code = 0
         with pytest.raises(OSError):
-            await hand.brick.getxattr(Call(), ROOT_LOC, KEY_B)
+            await bench.brick.getxattr(Call(), ROOT_LOC, KEY_B)

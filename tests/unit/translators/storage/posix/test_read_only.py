@@ -30,7 +30,7 @@ LOG = "volgraph.posix"
 
 
 class MountedReadOnly(SickDisk):
-    """What the kernel says about a file system that is mounted read-only."""
+    """Fails every modifying call with EROFS, like a read-only mount."""
 
     def called(self, name: str, call: Any, args: tuple[Any, ...], more: dict[str, Any]) -> Any:
         if name in CHANGING_CALLS or (name == "open" and args[1] & CHANGING_FLAGS):
@@ -42,29 +42,29 @@ def read_only() -> Seams:
     return seams_with(MountedReadOnly())
 
 
-def everything(directory: Path) -> dict[str, object]:
-    """What stands in a brick, its bookkeeping too. (Where it is read a sqlite database may be touched.)"""
+def snapshot(directory: Path) -> dict[str, object]:
+    """Return the state of every file in a brick, including its metadata. Even reading may touch an SQLite database."""
     found: dict[str, object] = {}
     for path in [directory, *directory.rglob("*")]:
         st = path.lstat()
-        what = path.read_bytes() if stat.S_ISREG(st.st_mode) else os.readlink(path) if path.is_symlink() else None
-        found[str(path)] = (st.st_mode, st.st_ino, st.st_nlink, st.st_mtime_ns, st.st_ctime_ns, what)
+        contents = path.read_bytes() if stat.S_ISREG(st.st_mode) else os.readlink(path) if path.is_symlink() else None
+        found[str(path)] = (st.st_mode, st.st_ino, st.st_nlink, st.st_mtime_ns, st.st_ctime_ns, contents)
     return found
 
 
-async def filled(directory: Path, mode: str) -> World:
-    async with running(directory, mode, io_mode="inline", health_check_interval=0) as hand:
-        w = World(hand.brick, directory, FailingDisk())
+async def populate(directory: Path, mode: str) -> World:
+    async with running(directory, mode, io_mode="inline", health_check_interval=0) as bench:
+        w = World(bench.brick, directory, FailingDisk())
         await w.fill()
     return w
 
 
 @in_both_modes
-async def test_a_read_only_brick_is_read_whole_and_every_change_is_refused(tmp_path: Path, mode: str) -> None:
-    before = await filled(tmp_path, mode)
-    stood = everything(tmp_path)
-    async with running(tmp_path, "auto", read_only(), io_mode="inline") as hand:
-        w = World(hand.brick, tmp_path, FailingDisk())
+async def test_read_only_brick_serves_reads_and_refuses_every_change(tmp_path: Path, mode: str) -> None:
+    before = await populate(tmp_path, mode)
+    original = snapshot(tmp_path)
+    async with running(tmp_path, "auto", read_only(), io_mode="inline") as bench:
+        w = World(bench.brick, tmp_path, FailingDisk())
         w.d, w.f, w.new = before.d, before.f, w.gfid()
         w.fd, w.dir_fd = await w.opened(w.f, os.O_RDONLY), Fd(w.d)
         await w.brick.opendir(Call(), Loc(w.d), w.dir_fd)
@@ -85,49 +85,47 @@ async def test_a_read_only_brick_is_read_whole_and_every_change_is_refused(tmp_p
         for fd in (w.fd, w.dir_fd):
             w.brick.release(fd)
 
-    assert everything(tmp_path) == stood
+    assert snapshot(tmp_path) == original
 
 
 @in_both_modes
-async def test_a_read_only_brick_takes_changes_once_its_disk_can_be_written(tmp_path: Path, mode: str) -> None:
+async def test_read_only_brick_becomes_writable_after_remount(tmp_path: Path, mode: str) -> None:
     class Remounted(MountedReadOnly):
         writable = False
 
         def called(self, name: str, call: Any, args: tuple[Any, ...], more: dict[str, Any]) -> Any:
             return call(*args, **more) if self.writable else super().called(name, call, args, more)
 
-    await filled(tmp_path, mode)
+    await populate(tmp_path, mode)
     disk = Remounted()
     for io_mode in ("inline", "worker"):
         disk.writable = False
-        async with running(tmp_path, "auto", seams_with(disk), io_mode=io_mode, health_check_interval=0.02) as hand:
+        async with running(tmp_path, "auto", seams_with(disk), io_mode=io_mode, health_check_interval=0.02) as bench:
             with fails(errno.EROFS):
-                await hand.file(b"refused")
-            (problem,) = hand.brick.diagnose()
+                await bench.file(b"refused")
+            (problem,) = bench.brick.diagnose()
             assert (problem.code, problem.remedies[0].argv[:3]) == (Code.READ_ONLY, ("mount", "-o", "remount,rw"))
             disk.writable = True
-            await until(lambda: hand.brick.health == "up")
-            await hand.file(io_mode.encode())
-            assert io_mode.encode() in await hand.names()
+            await until(lambda: bench.brick.health == "up")
+            await bench.file(io_mode.encode())
+            assert io_mode.encode() in await bench.names()
 
 
-async def test_a_read_only_brick_says_so_once_and_in_its_status(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    await filled(tmp_path, "auto")
+async def test_read_only_brick_logs_once_and_shows_in_status(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    await populate(tmp_path, "auto")
     with caplog.at_level(logging.WARNING, LOG):
-        async with running(tmp_path, "auto", read_only(), health_check_interval=0.01) as hand:
-            await hand.brick.check_health()
-            assert hand.brick.health == "up, read-only"
+        async with running(tmp_path, "auto", read_only(), health_check_interval=0.01) as bench:
+            await bench.brick.check_health()
+            assert bench.brick.health == "up, read-only"
     (line,) = [record.getMessage() for record in caplog.records if record.name == LOG]
     assert line.startswith(f"brick: {tmp_path} is read-only")
-    async with running(tmp_path) as hand:
-        assert hand.brick.health == "up"
+    async with running(tmp_path) as bench:
+        assert bench.brick.health == "up"
 
 
-async def test_below_a_cluster_it_is_a_child_that_is_down(tmp_path: Path) -> None:
-    """Changes go on without the read-only copy, and are healed there when it can be written again."""
-    await filled(tmp_path, "auto")
+async def test_read_only_brick_below_cluster_is_down(tmp_path: Path) -> None:
+    """The mirror continues without the replica, and heals it once it is writable again."""
+    await populate(tmp_path, "auto")
     brick = Posix("brick", directory=str(tmp_path))
     async with Graph(Afr("mirror", [brick, Memory("other")]), read_only()):
         assert brick.state is State.DOWN
@@ -136,7 +134,7 @@ async def test_below_a_cluster_it_is_a_child_that_is_down(tmp_path: Path) -> Non
         assert alone.top.state is State.UP
 
 
-async def test_a_directory_that_was_never_a_brick_cannot_become_one(tmp_path: Path) -> None:
+async def test_read_only_directory_cannot_become_new_brick(tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"data")
     with pytest.raises(OSError, match="is not a brick yet") as caught:
         async with running(tmp_path, "auto", read_only()):
@@ -147,7 +145,7 @@ async def test_a_directory_that_was_never_a_brick_cannot_become_one(tmp_path: Pa
 
 
 @in_both_modes
-async def test_many_read_it_at_once_but_nobody_while_one_writes(tmp_path: Path, mode: str) -> None:
+async def test_read_only_openers_share_brick_but_exclude_writer(tmp_path: Path, mode: str) -> None:
     async with running(tmp_path, mode) as writer:
         gfid = await writer.file(b"f", b"data")
         with fails(errno.EBUSY):
@@ -161,18 +159,18 @@ async def test_many_read_it_at_once_but_nobody_while_one_writes(tmp_path: Path, 
 
 
 @in_both_modes
-async def test_a_brick_of_the_other_mode_is_refused_as_ever(tmp_path: Path, mode: str) -> None:
-    await filled(tmp_path, mode)
+async def test_read_only_brick_in_other_metadata_mode_is_refused(tmp_path: Path, mode: str) -> None:
+    await populate(tmp_path, mode)
     with pytest.raises(OSError, match="to convert it") as caught:
         async with running(tmp_path, "sidecar" if mode == "xattr" else "xattr", read_only()):
             pass
     assert caught.value.errno == errno.EINVAL
 
 
-async def test_what_only_the_log_of_the_sidecar_says_is_read(tmp_path: Path) -> None:
-    """After a kill the last changes stand in the log alone."""
-    async with running(tmp_path, "sidecar") as hand:
-        gfid = await hand.file(b"f")
+async def test_read_only_sidecar_includes_uncheckpointed_wal(tmp_path: Path) -> None:
+    """After a kill, the latest changes are only in the write-ahead log."""
+    async with running(tmp_path, "sidecar") as bench:
+        gfid = await bench.file(b"f")
     database = tmp_path / ".glusterfs" / "volgraph.sidecar"
     killed = (
         "import os, sqlite3, sys; database = sqlite3.connect(sys.argv[1], isolation_level=None);"
@@ -181,76 +179,76 @@ async def test_what_only_the_log_of_the_sidecar_says_is_read(tmp_path: Path) -> 
     )
     subprocess.run([sys.executable, "-c", killed, str(database), gfid.hex()], check=True)
     assert os.path.getsize(f"{database}-wal") > 0
-    async with running(tmp_path, "auto", read_only()) as hand:
-        assert (await hand.brick.getxattr(Call(), Loc(gfid), "trusted.mine")).values == {"trusted.mine": b"1"}
+    async with running(tmp_path, "auto", read_only()) as bench:
+        assert (await bench.brick.getxattr(Call(), Loc(gfid), "trusted.mine")).values == {"trusted.mine": b"1"}
         with fails(errno.EROFS):
-            hand.brick.setxattr(Call(), Loc(gfid), {"trusted.mine": b"2"})
+            bench.brick.setxattr(Call(), Loc(gfid), {"trusted.mine": b"2"})
 
 
 @pytest.fixture
-def users() -> Iterator[Path]:
-    with users_folder() as folder:
-        yield folder
+def user_directory() -> Iterator[Path]:
+    with users_folder() as path:
+        yield path
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_a_brick_that_its_own_user_may_only_read(users: Path, backend: str) -> None:
+def test_brick_without_write_permission_opens_read_only(user_directory: Path, backend: str) -> None:
     async def scenario(directory: Path) -> None:
-        async with running(directory) as hand:
-            folder = await hand.dir(b"d")
-            gfid = await hand.file(b"f", b"data", folder)
+        async with running(directory) as bench:
+            subdirectory = await bench.dir(b"d")
+            gfid = await bench.file(b"f", b"data", subdirectory)
         paths = [directory, *directory.rglob("*")]
         modes = {path: stat.S_IMODE(path.lstat().st_mode) for path in paths if not path.is_symlink()}
         for path, mode in modes.items():
             path.chmod(mode & 0o555)
-        async with running(directory) as hand:
-            assert hand.brick.health == "up, read-only"
-            assert await hand.names(folder) == [b"f"]
-            assert await hand.read(gfid) == b"data"
-            for parent in (ROOT_GFID, folder):
+        async with running(directory) as bench:
+            assert bench.brick.health == "up, read-only"
+            assert await bench.names(subdirectory) == [b"f"]
+            assert await bench.read(gfid) == b"data"
+            for parent in (ROOT_GFID, subdirectory):
                 with fails(errno.EROFS):
-                    await hand.dir(b"new", parent)
+                    await bench.dir(b"new", parent)
         for path, mode in modes.items():
             path.chmod(mode)
-        async with running(directory) as hand:
-            await hand.brick.unlink(Call(), at(folder, b"f"))
+        async with running(directory) as bench:
+            await bench.brick.unlink(Call(), at(subdirectory, b"f"))
 
-    as_user(backend, scenario, users)
+    as_user(backend, scenario, user_directory)
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_a_brick_whose_database_alone_may_only_be_read(users: Path, backend: str) -> None:
+def test_brick_with_unwritable_sidecar_opens_read_only(user_directory: Path, backend: str) -> None:
     async def scenario(directory: Path) -> None:
-        async with running(directory, "sidecar") as hand:
-            gfid = await hand.file(b"f", b"data")
+        async with running(directory, "sidecar") as bench:
+            gfid = await bench.file(b"f", b"data")
         (directory / ".glusterfs" / "volgraph.sidecar").chmod(0o444)
-        async with running(directory, "sidecar") as hand:
-            assert hand.brick.health == "up, read-only"
-            assert await hand.read(gfid) == b"data"
+        async with running(directory, "sidecar") as bench:
+            assert bench.brick.health == "up, read-only"
+            assert await bench.read(gfid) == b"data"
         (directory / ".glusterfs" / "volgraph.sidecar").chmod(0o644)
-        async with running(directory, "sidecar") as hand:
-            assert hand.brick.health == "up"
+        async with running(directory, "sidecar") as bench:
+            assert bench.brick.health == "up"
 
-    as_user(backend, scenario, users)
+    as_user(backend, scenario, user_directory)
 
 
 @pytest.mark.skipif(not AS_ROOT or shutil.which("unshare") is None, reason="NOT RUN: needs root, and unshare")
-async def test_a_brick_on_a_file_system_that_is_mounted_read_only(tmp_path: Path) -> None:
+async def test_cli_lists_read_only_mount_and_reports_it_degraded(tmp_path: Path) -> None:
     brick = tmp_path / "brick"
     brick.mkdir()
-    await filled(brick, "auto")
+    await populate(brick, "auto")
     spec = tmp_path / "p.vol"
     spec.write_text(f"volume p\n  type storage/posix\n  option directory {brick}\nend-volume\n")
     mount = f"mount --bind {brick} {brick} && mount -o remount,bind,ro {brick} || exit 77"
     volgraph = f"{sys.executable} -m volgraph"
     lines = [f"{volgraph} {command}" for command in (f"ls {spec}", f"mkdir {spec}:/new", f"status {spec}")]
-    told = subprocess.run(["unshare", "-m", "sh", "-c", "; ".join([mount, *lines])], capture_output=True, text=True)
-    if told.returncode == 77 or "unshare" in told.stderr:
-        pytest.skip("NOT RUN: no mounts of one's own here")
+    result = subprocess.run(["unshare", "-m", "sh", "-c", "; ".join([mount, *lines])], capture_output=True, text=True)
+    if result.returncode == 77 or "unshare" in result.stderr:
+        pytest.skip("NOT RUN: cannot create a mount namespace")
 
-    *names, verdict, status = [line for line in told.stdout.splitlines() if line and "hint: " not in line][:7]
+    *names, verdict, status = [line for line in result.stdout.splitlines() if line and "hint: " not in line][:7]
     assert names == ["d", "empty", "s", "second", "tree"]
     assert verdict == "degraded: p is read-only"
-    assert "run: mount -o remount,rw " in told.stdout
+    assert "run: mount -o remount,rw " in result.stdout
     assert status.startswith("p (storage/posix) up, read-only, ")
-    assert f"volgraph: {spec}:/new: Read-only file system\n" in told.stderr
+    assert f"volgraph: {spec}:/new: Read-only file system\n" in result.stderr

@@ -21,7 +21,7 @@ def database(brick: Path) -> Iterator[sqlite3.Connection]:
         yield opened
 
 
-async def test_a_new_database_says_its_format(tmp_path: Path) -> None:
+async def test_new_sidecar_records_its_format_version(tmp_path: Path) -> None:
     async with running(tmp_path, "sidecar"):
         pass
     with database(tmp_path) as opened:
@@ -29,25 +29,25 @@ async def test_a_new_database_says_its_format(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("renamed", [False, True], ids=["present names", "earlier names"])
-async def test_a_database_without_a_number_keeps_its_objects_and_gets_one(tmp_path: Path, renamed: bool) -> None:
-    """The first databases had no number, and the very first had other names for two columns."""
-    async with running(tmp_path, "sidecar") as hand:
-        folder, file = await hand.dir(b"d"), await hand.file(b"f")
-        await hand.brick.setxattr(Call(), Loc(file), {"trusted.mine": b"1"})
+async def test_unversioned_sidecar_is_upgraded_and_keeps_its_objects(tmp_path: Path, renamed: bool) -> None:
+    """Early databases had no version, and the earliest had other names for two columns."""
+    async with running(tmp_path, "sidecar") as bench:
+        directory, file = await bench.dir(b"d"), await bench.file(b"f")
+        await bench.brick.setxattr(Call(), Loc(file), {"trusted.mine": b"1"})
     with database(tmp_path) as opened:
         opened.execute("PRAGMA user_version = 0")
         if renamed:
             opened.execute("ALTER TABLE objects RENAME COLUMN other_parent TO next_parent")
             opened.execute("ALTER TABLE objects RENAME COLUMN other_name TO next_name")
-    async with running(tmp_path, "sidecar") as hand:
-        assert await hand.find(b"d") == folder
-        assert (await hand.brick.getxattr(Call(), Loc(file), "trusted.mine")).values == {"trusted.mine": b"1"}
-        await hand.brick.rename(hand.call(), *(Loc(parent=ROOT_GFID, name=name) for name in (b"d", b"e")))
+    async with running(tmp_path, "sidecar") as bench:
+        assert await bench.find(b"d") == directory
+        assert (await bench.brick.getxattr(Call(), Loc(file), "trusted.mine")).values == {"trusted.mine": b"1"}
+        await bench.brick.rename(bench.call(), *(Loc(parent=ROOT_GFID, name=name) for name in (b"d", b"e")))
     with database(tmp_path) as opened:
         assert opened.execute("PRAGMA user_version").fetchone() == (FORMAT,)
 
 
-async def test_a_database_of_a_later_format_is_refused_with_what_to_do(tmp_path: Path) -> None:
+async def test_sidecar_of_later_format_is_refused_with_hint(tmp_path: Path) -> None:
     async with running(tmp_path, "sidecar"):
         pass
     with database(tmp_path) as opened:
@@ -60,7 +60,7 @@ async def test_a_database_of_a_later_format_is_refused_with_what_to_do(tmp_path:
 
 
 @pytest.mark.parametrize("table", ["objects", "xattrs", "lent"])
-async def test_a_database_that_has_lost_a_table_is_refused_with_what_to_do(tmp_path: Path, table: str) -> None:
+async def test_sidecar_missing_a_table_is_refused_with_hint(tmp_path: Path, table: str) -> None:
     async with running(tmp_path, "sidecar"):
         pass
     with database(tmp_path) as opened:
@@ -72,7 +72,7 @@ async def test_a_database_that_has_lost_a_table_is_refused_with_what_to_do(tmp_p
     assert str(tmp_path) in str(caught.value)
 
 
-async def test_what_is_no_database_is_refused_with_what_to_do(tmp_path: Path) -> None:
+async def test_garbage_sidecar_file_is_refused_with_hint(tmp_path: Path) -> None:
     async with running(tmp_path, "sidecar"):
         pass
     (tmp_path / ".glusterfs" / FILE_NAME).write_bytes(b"garbage" * 1000)
@@ -82,7 +82,7 @@ async def test_what_is_no_database_is_refused_with_what_to_do(tmp_path: Path) ->
     assert caught.value.errno == errno.EUCLEAN
 
 
-async def test_a_database_of_other_tables_is_refused_and_left_alone(tmp_path: Path) -> None:
+async def test_sidecar_with_unknown_schema_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     async with running(tmp_path, "sidecar"):
         pass
     with database(tmp_path) as opened:

@@ -57,9 +57,9 @@ class ManualDisk(Disk, Clock):
 async def mirrored(directory: Path, disk: Disk | None = None, mode: str = "auto") -> AsyncIterator[Posix]:
     seams = Seams(clock=disk) if isinstance(disk, Clock) else Seams()
     seams.blocking.disk = disk or Disk()
-    async with running(directory, mode, seams, health_check_interval=0, io_mode="inline") as hand:
-        await hand.brick.lookup(MIRROR.with_xdata(AFR_KEYS), ROOT_LOC)
-        yield hand.brick
+    async with running(directory, mode, seams, health_check_interval=0, io_mode="inline") as bench:
+        await bench.brick.lookup(MIRROR.with_xdata(AFR_KEYS), ROOT_LOC)
+        yield bench.brick
 
 
 def append(path: Path, mtime_ns: int | None = None) -> None:
@@ -69,7 +69,7 @@ def append(path: Path, mtime_ns: int | None = None) -> None:
         os.utime(path, ns=(mtime_ns, mtime_ns))
 
 
-async def test_the_record_has_the_documented_format(tmp_path: Path) -> None:
+async def test_stamp_record_has_documented_format(tmp_path: Path) -> None:
     async with mirrored(tmp_path) as brick:
         await old_file(brick)
     inode = (tmp_path / "f").stat().st_ino
@@ -77,7 +77,7 @@ async def test_the_record_has_the_documented_format(tmp_path: Path) -> None:
     assert struct.unpack_from(">B15sQq", segment, inode % 4096 * 32) == (1, GFID[1:], 4, 10**18)
 
 
-async def test_an_edit_while_the_brick_is_closed_is_reported(tmp_path: Path) -> None:
+async def test_edit_while_brick_is_stopped_is_reported_as_drift(tmp_path: Path) -> None:
     async with mirrored(tmp_path) as brick:
         await create(brick)  # still open when the brick stops
     async with mirrored(tmp_path) as brick:
@@ -87,13 +87,13 @@ async def test_an_edit_while_the_brick_is_closed_is_reported(tmp_path: Path) -> 
         assert await drift(brick) == CHANGED
 
 
-async def test_a_brick_without_a_mirror_has_no_table(tmp_path: Path) -> None:
-    async with running(tmp_path) as hand:
-        await hand.file(b"f", b"data")
+async def test_unmirrored_brick_has_no_stamp_table(tmp_path: Path) -> None:
+    async with running(tmp_path) as bench:
+        await bench.file(b"f", b"data")
     assert not (tmp_path / TABLE).exists()
 
 
-async def test_writes_within_the_window_cost_no_extra_system_call(tmp_path: Path) -> None:
+async def test_writes_within_stamp_window_cost_no_extra_system_call(tmp_path: Path) -> None:
     disk, terse = ManualDisk(), MIRROR.with_xdata(None)
     terse.attributes = False
     async with mirrored(tmp_path, disk) as brick:
@@ -106,7 +106,7 @@ async def test_writes_within_the_window_cost_no_extra_system_call(tmp_path: Path
         assert await drift(brick) == UNCHANGED
 
 
-async def test_a_write_that_outlasts_the_window_is_stamped_before_its_reply(tmp_path: Path) -> None:
+async def test_write_outlasting_stamp_window_is_stamped_before_reply(tmp_path: Path) -> None:
     disk = ManualDisk()
     async with mirrored(tmp_path, disk) as brick:
         fd = await create(brick)
@@ -115,7 +115,7 @@ async def test_a_write_that_outlasts_the_window_is_stamped_before_its_reply(tmp_
         assert await drift(brick) == UNCHANGED
 
 
-async def test_an_edit_of_an_open_file_after_the_window_is_reported(tmp_path: Path) -> None:
+async def test_edit_of_open_file_after_stamp_window_is_drift(tmp_path: Path) -> None:
     disk = ManualDisk()
     async with mirrored(tmp_path, disk) as brick:
         fd = await create(brick)
@@ -128,7 +128,7 @@ async def test_an_edit_of_an_open_file_after_the_window_is_reported(tmp_path: Pa
 
 
 @pytest.mark.parametrize("skew_ns", [-(10**10), 10**10])
-async def test_a_file_system_with_another_clock_gets_exact_stamps(tmp_path: Path, skew_ns: int) -> None:
+async def test_file_system_with_skewed_clock_gets_exact_stamps(tmp_path: Path, skew_ns: int) -> None:
     class Skewed(ManualDisk):
         def time_ns(self) -> int:
             return self.now + skew_ns
@@ -144,8 +144,10 @@ async def test_a_file_system_with_another_clock_gets_exact_stamps(tmp_path: Path
 
 
 @pytest.mark.both_loops
-@pytest.mark.parametrize(("writer", "answer"), [(MIRROR, UNCHANGED), (OTHER, CHANGED)], ids=["mirror", "other"])
-async def test_a_write_beside_a_change_on_a_thread(tmp_path: Path, writer: Any, answer: bytes) -> None:
+@pytest.mark.parametrize(("writer", "expected"), [(MIRROR, UNCHANGED), (OTHER, CHANGED)], ids=["mirror", "other"])
+async def test_write_during_threaded_fallocate_is_drift_unless_from_mirror(
+    tmp_path: Path, writer: Any, expected: bytes
+) -> None:
     changed, proceed = threading.Event(), threading.Event()
 
     class Slow(Disk):
@@ -163,10 +165,10 @@ async def test_a_write_beside_a_change_on_a_thread(tmp_path: Path, writer: Any, 
         finally:
             proceed.set()
         await reply
-        assert await drift(brick) == answer
+        assert await drift(brick) == expected
 
 
-async def test_a_truncation_that_fails_does_not_hide_an_edit(tmp_path: Path) -> None:
+async def test_failed_truncate_does_not_hide_an_edit(tmp_path: Path) -> None:
     class Refusing(Disk):
         def ftruncate(self, fd: int, length: int) -> None:  # type: ignore[override]
             if not length:
@@ -181,7 +183,7 @@ async def test_a_truncation_that_fails_does_not_hide_an_edit(tmp_path: Path) -> 
         assert await drift(brick) == CHANGED
 
 
-async def test_an_mtime_that_does_not_fit_the_record_is_set_and_not_vouched_for(tmp_path: Path) -> None:
+async def test_mtime_overflowing_stamp_record_is_set_and_reported_changed(tmp_path: Path) -> None:
     async with mirrored(tmp_path) as brick:
         await old_file(brick)
         await brick.setattr(MIRROR, Loc(GFID), NewAttributes(mtime_ns=1 << 63))
@@ -190,7 +192,7 @@ async def test_an_mtime_that_does_not_fit_the_record_is_set_and_not_vouched_for(
 
 
 @pytest.mark.parametrize("damage", ["deleted", "emptied", "garbage", "not a directory"])
-async def test_a_damaged_table_means_unknown_and_fails_no_write(tmp_path: Path, damage: str) -> None:
+async def test_damaged_stamp_table_gives_unknown_drift_and_allows_writes(tmp_path: Path, damage: str) -> None:
     async with mirrored(tmp_path) as brick:
         await old_file(brick)
     (segment,) = (tmp_path / TABLE).iterdir()
@@ -205,7 +207,7 @@ async def test_a_damaged_table_means_unknown_and_fails_no_write(tmp_path: Path, 
         assert await drift(brick) == (None if damage == "not a directory" else UNCHANGED)
 
 
-async def test_a_read_only_brick_reads_its_table(tmp_path: Path) -> None:
+async def test_read_only_brick_reads_its_stamp_table(tmp_path: Path) -> None:
     async with mirrored(tmp_path) as brick:
         await old_file(brick)
     async with mirrored(tmp_path, ReadOnlyDisk(Disk())) as brick:
@@ -216,13 +218,13 @@ async def test_a_read_only_brick_reads_its_table(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not AS_ROOT, reason="needs root")
-async def test_the_table_of_a_users_brick_belongs_to_that_user(tmp_path: Path) -> None:
+async def test_stamp_table_belongs_to_brick_owner(tmp_path: Path) -> None:
     os.chown(tmp_path, 4711, 4711)
     async with mirrored(tmp_path) as brick:
         await old_file(brick)
     table = [tmp_path / TABLE, *(tmp_path / TABLE).iterdir()]
     assert [path.stat().st_uid for path in table] == [4711, 4711]
     for path in table:
-        os.chown(path, 0, 0)  # as if root had been killed before it gave them away
+        os.chown(path, 0, 0)  # as if root had been killed before the chown
     async with mirrored(tmp_path):
         assert [path.stat().st_uid for path in table] == [4711, 4711]

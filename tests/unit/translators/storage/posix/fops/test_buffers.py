@@ -1,4 +1,4 @@
-"""storage/posix: the buffers of reads. They are given out again, and begin where the kernel copies fast."""
+"""storage/posix: read buffers are reused, and start at an offset at which the kernel copies quickly."""
 
 import pytest
 
@@ -8,14 +8,14 @@ SIZES = [REUSED_MIN, 1 << 20, REUSED_MAX, REUSED_MAX + 1]
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_a_buffer_begins_behind_the_bytes_that_slow_the_kernel_down(size: int) -> None:
+def test_read_buffer_is_allocated_with_leading_padding(size: int) -> None:
     buffer = Buffers().of(size)
     assert len(buffer) == size
-    assert buffer.__alloc__() == size + AHEAD + 1, "the free bytes are still before it, so nothing was copied"
+    assert buffer.__alloc__() == size + AHEAD + 1, "the padding must remain, or the buffer was copied"
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_a_buffer_is_given_out_again_only_when_no_caller_holds_it(size: int) -> None:
+def test_read_buffer_is_reused_only_when_unreferenced(size: int) -> None:
     buffers = Buffers()
     held, other = buffers.of(size), buffers.of(size)
     assert held is not other
@@ -30,7 +30,7 @@ def test_a_buffer_is_given_out_again_only_when_no_caller_holds_it(size: int) -> 
         assert id(buffers.of(size)) == number
 
 
-def test_a_read_that_came_short_cuts_its_buffer() -> None:
+def test_read_buffer_can_be_truncated_after_short_read() -> None:
     buffer = Buffers().of(REUSED_MIN)
     buffer[:3] = b"abc"
     del buffer[3:]

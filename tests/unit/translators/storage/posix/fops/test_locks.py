@@ -11,10 +11,10 @@ from volgraph.graph import ROOT_GFID, Call, EntryLockCommand, Fd, Flock, Loc, Lo
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops, in_both_modes]
 
 
-async def test_locks_exclude_other_owners_and_end_with_their_client(tmp_path: Path, mode: str) -> None:
-    async with running(tmp_path, mode) as hand:
-        brick = hand.brick
-        gfid = await hand.file(b"f")
+async def test_locks_exclude_other_owners_until_client_disconnects(tmp_path: Path, mode: str) -> None:
+    async with running(tmp_path, mode) as bench:
+        brick = bench.brick
+        gfid = await bench.file(b"f")
         one, two = Call(client="one", lk_owner=b"1"), Call(client="two", lk_owner=b"1")
         whole = Flock(LockType.WRITE)
         await brick.inodelk(one, "dom", Loc(gfid), LockCommand.SET, whole)
@@ -30,16 +30,16 @@ async def test_locks_exclude_other_owners_and_end_with_their_client(tmp_path: Pa
         await waiting
         await brick.inodelk(two, "dom", Loc(gfid), LockCommand.SET, Flock(LockType.UNLOCK))
         with fails(errno.ESTALE):
-            brick.inodelk(one, "dom", Loc(hand.gfid()), LockCommand.SET, whole)
+            brick.inodelk(one, "dom", Loc(bench.gfid()), LockCommand.SET, whole)
 
 
-async def test_flush_gives_back_the_owners_fcntl_locks(tmp_path: Path, mode: str) -> None:
-    async with running(tmp_path, mode) as hand:
-        fd = await hand.opened(await hand.file(b"f"))
+async def test_flush_releases_owners_fcntl_locks(tmp_path: Path, mode: str) -> None:
+    async with running(tmp_path, mode) as bench:
+        fd = await bench.opened(await bench.file(b"f"))
         one, two = Call(client="one", lk_owner=b"1"), Call(client="two", lk_owner=b"2")
-        await hand.brick.lk(one, fd, LockCommand.SET, Flock(LockType.WRITE))
+        await bench.brick.lk(one, fd, LockCommand.SET, Flock(LockType.WRITE))
         with fails(errno.EAGAIN):
-            hand.brick.lk(two, fd, LockCommand.SET, Flock(LockType.WRITE))
-        await hand.brick.flush(one, fd)
-        await hand.brick.lk(two, fd, LockCommand.SET, Flock(LockType.WRITE))
-        hand.brick.release(fd)
+            bench.brick.lk(two, fd, LockCommand.SET, Flock(LockType.WRITE))
+        await bench.brick.flush(one, fd)
+        await bench.brick.lk(two, fd, LockCommand.SET, Flock(LockType.WRITE))
+        bench.brick.release(fd)

@@ -1,4 +1,4 @@
-"""storage/posix: one owner at a time, one way of keeping metadata, and a directory that is missing."""
+"""storage/posix at startup: exclusive ownership, the metadata mode, and missing directories."""
 
 import errno
 import os
@@ -34,61 +34,61 @@ anyio.run(main)
 
 
 def holder(directory: Path) -> subprocess.Popen[str]:
-    """Another process that has the brick, and has said so."""
+    """Start another process, and wait until it owns the brick."""
     process = subprocess.Popen([sys.executable, "-c", HOLD, str(directory)], stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
     assert process.stdout.readline() == "held\n"
     return process
 
 
-def end(process: subprocess.Popen[str]) -> None:
+def kill(process: subprocess.Popen[str]) -> None:
     process.kill()
     process.wait()
     assert process.stdout is not None
     process.stdout.close()
 
 
-class Booted(Disk):
-    """The machine as it is after another boot."""
+class RebootedDisk(Disk):
+    """A disk as seen after a reboot."""
 
     def boot_id(self) -> str:
         return "another-boot"
 
 
-def after_a_boot() -> Seams:
+def after_reboot() -> Seams:
     seams = Seams()
     assert isinstance(seams.blocking, Pool)
-    seams.blocking.disk = Booted()
+    seams.blocking.disk = RebootedDisk()
     return seams
 
 
-async def test_a_brick_in_use_is_refused_and_the_error_names_the_process(tmp_path: Path) -> None:
+async def test_brick_in_use_is_refused_naming_the_owner_pid(tmp_path: Path) -> None:
     process = holder(tmp_path)
     try:
         with pytest.raises(OSError) as caught:
             async with running(tmp_path):
                 pass
     finally:
-        end(process)
+        kill(process)
     assert caught.value.errno == errno.EBUSY
     assert f"pid {process.pid}" in str(caught.value)
-    async with running(tmp_path) as hand:
-        assert not hand.brick.suspect, "the process was killed, but the machine went on"
+    async with running(tmp_path) as bench:
+        assert not bench.brick.suspect, "the process was killed, but the machine did not reboot"
 
 
-async def test_a_brick_is_free_again_after_its_owner_has_ended(tmp_path: Path) -> None:
-    async with running(tmp_path) as hand:
+async def test_brick_can_be_opened_after_its_owner_stops(tmp_path: Path) -> None:
+    async with running(tmp_path) as bench:
         with pytest.raises(OSError) as caught:
             async with running(tmp_path):
                 pass
         assert caught.value.errno == errno.EBUSY
         assert str(os.getpid()) in str(caught.value)
-        await hand.file(b"f")
-    async with running(tmp_path) as hand:
-        assert await hand.names() == [b"f"]
+        await bench.file(b"f")
+    async with running(tmp_path) as bench:
+        assert await bench.names() == [b"f"]
 
 
-async def test_a_brick_in_use_fails_the_start_under_a_cluster_too(tmp_path: Path) -> None:
+async def test_brick_in_use_fails_startup_of_whole_cluster(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     (tmp_path / "b").mkdir()
     async with running(tmp_path / "b"):
@@ -100,26 +100,26 @@ async def test_a_brick_in_use_fails_the_start_under_a_cluster_too(tmp_path: Path
         pass
 
 
-async def test_a_forked_child_does_not_hold_the_brick(tmp_path: Path) -> None:
-    ready, go_on = os.pipe(), os.pipe()
+async def test_forked_child_does_not_hold_brick_lock(tmp_path: Path) -> None:
+    ready, resume = os.pipe(), os.pipe()
     async with running(tmp_path):
         child = os.fork()
         if child == 0:
             os.write(ready[1], b"x")
-            os.read(go_on[0], 1)
+            os.read(resume[0], 1)
             os._exit(0)
         os.read(ready[0], 1)
     try:
         async with running(tmp_path):
             pass
     finally:
-        os.write(go_on[1], b"x")
+        os.write(resume[1], b"x")
         os.waitpid(child, 0)
-        for fd in (*ready, *go_on):
+        for fd in (*ready, *resume):
             os.close(fd)
 
 
-async def test_a_program_started_meanwhile_does_not_inherit_the_brick(tmp_path: Path) -> None:
+async def test_subprocess_does_not_inherit_brick_lock(tmp_path: Path) -> None:
     async with running(tmp_path):
         process = subprocess.Popen(["sleep", "60"], close_fds=False)
     try:
@@ -131,32 +131,32 @@ async def test_a_program_started_meanwhile_does_not_inherit_the_brick(tmp_path: 
 
 
 @in_both_modes
-async def test_an_unclean_end_under_another_boot_makes_the_brick_suspect(tmp_path: Path, mode: str) -> None:
+async def test_reboot_after_unclean_shutdown_makes_brick_suspect(tmp_path: Path, mode: str) -> None:
     record = tmp_path / ".glusterfs" / "volgraph.owner"
-    async with running(tmp_path, mode) as hand:
+    async with running(tmp_path, mode) as bench:
         held = record.read_bytes()
         assert f"pid {os.getpid()}\n".encode() in held
-        assert not hand.brick.suspect
-    async with running(tmp_path, mode, after_a_boot()) as hand:
-        assert not hand.brick.suspect, "it ended cleanly"
+        assert not bench.brick.suspect
+    async with running(tmp_path, mode, after_reboot()) as bench:
+        assert not bench.brick.suspect, "it stopped cleanly"
 
     record.write_bytes(held)
-    async with running(tmp_path, mode, after_a_boot()) as hand:
-        assert hand.brick.suspect
+    async with running(tmp_path, mode, after_reboot()) as bench:
+        assert bench.brick.suspect
         for call in (Call(), Call(xdata={"list-xattr": 1})):
-            assert (await hand.brick.lookup(call, Loc(ROOT_GFID))).xdata == {"volgraph.suspect": 1}
-        file = await hand.file(b"f")
-        assert (await hand.brick.lookup(Call(), Loc(file))).xdata is None
+            assert (await bench.brick.lookup(call, Loc(ROOT_GFID))).xdata == {"volgraph.suspect": 1}
+        file = await bench.file(b"f")
+        assert (await bench.brick.lookup(Call(), Loc(file))).xdata is None
         held = record.read_bytes()
 
     record.write_bytes(held)
-    async with running(tmp_path, mode, after_a_boot()) as hand:
-        assert hand.brick.suspect, "killed once more before it was ever ended cleanly"
-    async with running(tmp_path, mode, after_a_boot()) as hand:
-        assert hand.brick.suspect, "ended cleanly, but nothing has been made good"
+    async with running(tmp_path, mode, after_reboot()) as bench:
+        assert bench.brick.suspect, "killed again before any clean shutdown"
+    async with running(tmp_path, mode, after_reboot()) as bench:
+        assert bench.brick.suspect, "stopped cleanly, but not healed"
 
 
-async def test_a_forked_child_forgets_the_brick_without_a_word(tmp_path: Path) -> None:
+async def test_forked_childs_exit_does_not_mark_brick_clean(tmp_path: Path) -> None:
     async with running(tmp_path):
         child = os.fork()
         if child == 0:
@@ -167,44 +167,42 @@ async def test_a_forked_child_forgets_the_brick_without_a_word(tmp_path: Path) -
 
 @pytest.mark.skipif(len(MODES) < 2, reason="needs root, for trusted.* attributes")
 @pytest.mark.parametrize(("first", "second"), [("xattr", "sidecar"), ("sidecar", "xattr")])
-async def test_a_brick_opened_in_the_other_mode_is_refused_with_the_way_to_convert_it(
-    tmp_path: Path, first: str, second: str
-) -> None:
+async def test_wrong_metadata_mode_is_refused_with_conversion_hint(tmp_path: Path, first: str, second: str) -> None:
     async with running(tmp_path, first):
         pass
     with pytest.raises(OSError, match="to convert it") as caught:
         async with running(tmp_path, second):
             pass
     assert caught.value.errno == errno.EINVAL
-    async with running(tmp_path, "auto") as hand:
-        await hand.file(b"f")
-        assert hand.brick.brick.metadata.apart == (first == "sidecar")
+    async with running(tmp_path, "auto") as bench:
+        await bench.file(b"f")
+        assert bench.brick.brick.metadata.apart == (first == "sidecar")
 
 
-async def test_without_trusted_attributes_auto_means_sidecar_and_xattr_an_error(tmp_path: Path) -> None:
-    class Refusing(Disk):
+async def test_without_trusted_xattrs_auto_picks_sidecar_and_xattr_mode_fails(tmp_path: Path) -> None:
+    class NoXattrsDisk(Disk):
         def setxattr(self, *args: object, **more: object) -> None:
             raise PermissionError(errno.EPERM, "no")
 
     def seams() -> Seams:
         made = Seams()
         assert isinstance(made.blocking, Pool)
-        made.blocking.disk = Refusing()
+        made.blocking.disk = NoXattrsDisk()
         return made
 
     with pytest.raises(OSError, match="xattrs cannot be set"):
         async with running(tmp_path, "xattr", seams()):
             pass
-    async with running(tmp_path, "auto", seams()) as hand:
-        gfid = await hand.file(b"f")
-    async with running(tmp_path, "sidecar") as hand:
-        assert await hand.find(b"f") == gfid
+    async with running(tmp_path, "auto", seams()) as bench:
+        gfid = await bench.file(b"f")
+    async with running(tmp_path, "sidecar") as bench:
+        assert await bench.find(b"f") == gfid
 
 
 @pytest.mark.skipif(len(MODES) < 2, reason="needs root, for trusted.* attributes")
-async def test_a_directory_inside_a_brick_is_no_brick(tmp_path: Path) -> None:
-    async with running(tmp_path, "xattr") as hand:
-        await hand.dir(b"d")
+async def test_directory_inside_another_brick_is_refused(tmp_path: Path) -> None:
+    async with running(tmp_path, "xattr") as bench:
+        await bench.dir(b"d")
     with pytest.raises(OSError, match="inside another brick"):
         async with running(tmp_path / "d", "xattr"):
             pass
@@ -214,12 +212,12 @@ VOLUME = "0a1b2c3d-0000-4000-8000-00000000000f"
 
 
 @pytest.mark.skipif(len(MODES) < 2, reason="needs root, for trusted.* attributes")
-async def test_a_brick_starts_only_in_the_volume_that_its_directory_belongs_to(tmp_path: Path) -> None:
+async def test_brick_with_mismatched_volume_id_is_refused(tmp_path: Path) -> None:
     os.setxattr(tmp_path, "trusted.glusterfs.volume-id", bytes.fromhex(VOLUME.replace("-", "")))
-    async with running(tmp_path, volume_id=VOLUME.upper()) as hand:
-        await hand.file(b"f", b"x")
-    async with running(tmp_path) as hand:
-        assert await hand.names() == [b"f"]
+    async with running(tmp_path, volume_id=VOLUME.upper()) as bench:
+        await bench.file(b"f", b"x")
+    async with running(tmp_path) as bench:
+        assert await bench.names() == [b"f"]
     another = VOLUME.replace("f", "e")
     with pytest.raises(OSError, match=f"belongs to volume {VOLUME}, not to {another}") as caught:
         async with running(tmp_path, volume_id=another):
@@ -228,7 +226,7 @@ async def test_a_brick_starts_only_in_the_volume_that_its_directory_belongs_to(t
 
 
 @in_both_modes
-async def test_a_directory_without_a_volume_id_is_left_alone_when_one_is_asked_for(tmp_path: Path, mode: str) -> None:
+async def test_directory_lacking_required_volume_id_is_refused_untouched(tmp_path: Path, mode: str) -> None:
     with pytest.raises(OSError, match=r"trusted\.glusterfs\.volume-id") as caught:
         async with running(tmp_path, mode, volume_id=VOLUME):
             pass
@@ -236,42 +234,42 @@ async def test_a_directory_without_a_volume_id_is_left_alone_when_one_is_asked_f
     assert os.listdir(tmp_path) == []
 
 
-async def test_below_a_cluster_a_disk_that_is_not_mounted_is_a_child_that_is_down(tmp_path: Path) -> None:
+async def test_unmounted_disk_below_cluster_is_reported_down(tmp_path: Path) -> None:
     (tmp_path / "there").mkdir()
     (tmp_path / "empty").mkdir()
-    there = posix("there", tmp_path)
+    present = posix("there", tmp_path)
     empty = Posix("empty", directory=str(tmp_path / "empty"), volume_id=VOLUME)
-    async with Graph(Cluster("c", [there, empty])):
-        assert there.state is State.UP
+    async with Graph(Cluster("c", [present, empty])):
+        assert present.state is State.UP
         assert empty.state is State.DOWN
         assert [problem.code for problem in empty.diagnose()] == [Code.UNMOUNTED]
 
 
 @pytest.mark.parametrize(
-    ("given", "kept"),
+    ("given", "expected"),
     [("1", "1%"), ("100", "100%"), ("2.5%", "2.5%"), ("0", "0%"), ("101", "101"), ("1GB", str(1 << 30)), (5, "5%")],
 )
-def test_the_reserve_is_a_size_or_percent_and_a_small_bare_number_is_percent(given: str | int, kept: str) -> None:
-    assert str(Posix("p", directory="/d", reserve=given).reserve) == kept  # type: ignore[arg-type]
+def test_reserve_option_parses_sizes_and_percentages(given: str | int, expected: str) -> None:
+    assert str(Posix("p", directory="/d", reserve=given).reserve) == expected  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("given", ["101%", "-1", "much", ""])
-def test_what_is_no_reserve_is_refused(given: str) -> None:
+def test_invalid_reserve_option_raises_value_error(given: str) -> None:
     with pytest.raises(ValueError, match="not a"):
         Posix("p", directory="/d", reserve=given)  # type: ignore[arg-type]
 
 
 class Cluster(Translator):
-    """Two children or more; up as soon as it has heard from all."""
+    """A cluster of two or more children, which is up once all have reported their state."""
 
     children_allowed = (2, None)
 
 
-def posix(name: str, folder: Path) -> Posix:
-    return Posix(name, directory=str(folder / name))
+def posix(name: str, directory: Path) -> Posix:
+    return Posix(name, directory=str(directory / name))
 
 
-async def test_a_missing_directory_alone_is_file_not_found(tmp_path: Path) -> None:
+async def test_lone_brick_with_missing_directory_fails_to_start(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         async with running(tmp_path / "none"):
             pass
@@ -281,11 +279,11 @@ async def test_a_missing_directory_alone_is_file_not_found(tmp_path: Path) -> No
             pass
 
 
-async def test_a_missing_directory_under_a_cluster_is_a_child_that_is_down(tmp_path: Path) -> None:
+async def test_missing_directory_below_cluster_is_reported_down(tmp_path: Path) -> None:
     (tmp_path / "there").mkdir()
-    there, missing = posix("there", tmp_path), posix("missing", tmp_path)
-    async with Graph(Cluster("c", [there, Layer("layer", [missing])])):
-        assert there.state is State.UP
+    present, missing = posix("there", tmp_path), posix("missing", tmp_path)
+    async with Graph(Cluster("c", [present, Layer("layer", [missing])])):
+        assert present.state is State.UP
         assert missing.state is State.DOWN
         assert "missing" in missing.down_reason
         with pytest.raises(OSError) as caught:
@@ -294,31 +292,31 @@ async def test_a_missing_directory_under_a_cluster_is_a_child_that_is_down(tmp_p
 
 
 class Layer(Translator):
-    """Hands everything on."""
+    """Forwards every fop."""
 
 
-async def test_a_directory_of_a_stopped_brick_is_not_reached_any_more(tmp_path: Path) -> None:
-    async with running(tmp_path) as hand:
-        gfid = await hand.file(b"f", b"x")
-        fd = await hand.opened(gfid)
+async def test_stopped_brick_refuses_fops(tmp_path: Path) -> None:
+    async with running(tmp_path) as bench:
+        gfid = await bench.file(b"f", b"x")
+        fd = await bench.opened(gfid)
     for fop in (
-        lambda: hand.brick.lookup(Call(), Loc(ROOT_GFID)),
-        lambda: hand.brick.readv(Call(), fd, 1, 0),
-        lambda: hand.brick.fstat(Call(), fd),
+        lambda: bench.brick.lookup(Call(), Loc(ROOT_GFID)),
+        lambda: bench.brick.readv(Call(), fd, 1, 0),
+        lambda: bench.brick.fstat(Call(), fd),
     ):
         with pytest.raises(OSError) as caught:
             fop()
         assert caught.value.errno in (errno.ENOTCONN, errno.EBADF)
-    hand.brick.release(fd)
+    bench.brick.release(fd)
 
 
-async def test_no_descriptor_is_left_open(tmp_path: Path) -> None:
+async def test_stopped_brick_leaks_no_descriptor(tmp_path: Path) -> None:
     before = sorted(os.listdir("/proc/self/fd"))
-    async with running(tmp_path) as hand:
-        folder = await hand.dir(b"d")
-        gfid = await hand.file(b"f", b"x", parent=folder)
-        await hand.opened(gfid)
-        await hand.names(folder)
+    async with running(tmp_path) as bench:
+        directory = await bench.dir(b"d")
+        gfid = await bench.file(b"f", b"x", parent=directory)
+        await bench.opened(gfid)
+        await bench.names(directory)
     assert sorted(os.listdir("/proc/self/fd")) == before
 
 
@@ -345,7 +343,7 @@ def read_only() -> Seams:
     return seams
 
 
-async def test_a_brick_that_cannot_be_written_is_named_by_the_error(tmp_path: Path) -> None:
+async def test_startup_error_names_the_unwritable_brick(tmp_path: Path) -> None:
     (tmp_path / "brick").mkdir()
     with pytest.raises(OSError, match=re.escape(f"{tmp_path}/brick")) as caught:
         async with Graph(posix("brick", tmp_path), read_only()):
@@ -353,7 +351,7 @@ async def test_a_brick_that_cannot_be_written_is_named_by_the_error(tmp_path: Pa
     assert caught.value.errno == errno.EROFS
 
 
-async def test_a_brick_that_cannot_be_written_is_a_child_that_is_down(tmp_path: Path) -> None:
+async def test_unwritable_brick_below_cluster_is_reported_down(tmp_path: Path) -> None:
     (tmp_path / "brick").mkdir()
     brick, missing = posix("brick", tmp_path), posix("missing", tmp_path)
     async with Graph(Cluster("c", [brick, missing]), read_only()):

@@ -1,4 +1,4 @@
-"""The names of one listing, kept as one text."""
+"""`ListingSnapshot`, which stores the names of one listing in a single string."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,11 +10,11 @@ listings = st.dictionaries(names, st.sampled_from([0, 4, 8, 10]), max_size=50)
 
 
 @given(listings, st.integers(0, 60))
-def test_names_come_back_sorted_with_their_kinds_from_any_number_on(listing: dict[bytes, int], number: int) -> None:
+def test_listing_snapshot_yields_sorted_entries_from_any_offset(listing: dict[bytes, int], number: int) -> None:
     assert list(ListingSnapshot(listing.items()).behind(number)) == sorted(listing.items())[number:]
 
 
-def test_a_name_comes_before_those_that_it_begins() -> None:
+def test_listing_snapshot_sorts_prefix_before_longer_names() -> None:
     assert [name for name, _ in ListingSnapshot([(b"a\x01", 8), (b"a", 8), (b"a\xff", 4)]).behind(0)] == [
         b"a",
         b"a\x01",
