@@ -265,7 +265,7 @@ def pack_pre_image(name: bytes, iatt: Iatt) -> bytes:
     return _packed(name, ALL_REPLICAS.encode(), _text(iatt.gfid, size, mtime_ns))
 
 
-class Standing(Mapping[str, bytes]):
+class PreImageXdata(Mapping[str, bytes]):
     """Reply xdata that reports the objects a change removed and moved.
 
     The value is encoded lazily, because a mirror reads it only when a replica has missed the change.
@@ -335,7 +335,7 @@ def expected_by(call: Call) -> bytes | None:
     return asked if isinstance(asked, bytes) and len(asked) in (16, 32) and asked != NULL_GFID else None
 
 
-def refuse_others(asked: object, gone: Gfid | None, moved: Gfid | None = None) -> None:
+def check_expected(asked: object, gone: Gfid | None, moved: Gfid | None = None) -> None:
     """Raise ESTALE if the objects are not those that the caller expects.
 
     They may have been put on this replica out of band, and would be lost.

@@ -30,7 +30,7 @@ from ..common.missed_changes import (
     PART,
     MissedChange,
     PreImage,
-    Standing,
+    PreImageXdata,
     addressee,
     is_replica_tag,
     object_of,
@@ -163,14 +163,14 @@ class ChangeJournal(ABC):
         It identifies each object, and includes any journaled pre-images of its contents.
         """
         if not (gone and self._parts(gone.gfid, b"")) and not (moved and self._parts(moved.gfid, b"")):
-            return Standing(gone, moved)
-        told = b""
+            return PreImageXdata(gone, moved)
+        packed = b""
         for name, iatt in ((b"", gone), (MOVED, moved)):
             if iatt is not None:
-                told += pack_pre_image(name, iatt)
+                packed += pack_pre_image(name, iatt)
                 if parts := self.contents(iatt.gfid):
-                    told += pack(attrs.evolve(entry, name=name) for entry in parts)
-        return {PRE_IMAGE_KEY: told}
+                    packed += pack(attrs.evolve(entry, name=name) for entry in parts)
+        return {PRE_IMAGE_KEY: packed}
 
     # --- writing ------------------------------------------------------------------------------------------------------
 

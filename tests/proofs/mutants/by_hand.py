@@ -103,7 +103,7 @@ async def a_file_removed_while_a_copy_is_away() -> None:
 
 
 def whoever_removes_a_name_has_seen_all_that_stands_there() -> AbstractContextManager[object]:
-    return mock.patch.object(memory_names, "refuse_others", return_value=None)
+    return mock.patch.object(memory_names, "check_expected", return_value=None)
 
 
 async def a_file_put_in_the_place_of_one_that_is_removed() -> None:

@@ -45,12 +45,12 @@ def without_assertions() -> AbstractContextManager[object]:
 
 @contextmanager
 def acks_without_post_op_quorum() -> Iterator[None]:
-    enough = Transaction._enough
+    enough = Transaction._check_quorum
 
     def forgiving(self: Transaction, children: Collection[int]) -> bool:
         return bool(self.participants.blamed) or enough(self, children)
 
-    with mock.patch.object(Transaction, "_enough", forgiving):
+    with mock.patch.object(Transaction, "_check_quorum", forgiving):
         yield
 
 

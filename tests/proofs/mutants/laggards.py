@@ -47,12 +47,12 @@ def does_not_blame_who_is_fenced() -> Iterator[None]:
 
 
 def gives_the_locks_of_a_laggard_back_at_once() -> AbstractContextManager[object]:
-    def give(
+    def unlock(
         self: Fencing, answers: Answers[Any], children: Collection[int], lock: Lock, call: Call, domain: str
     ) -> None:
-        lock.give(answers, [self._replicas.children[child] for child in children], call, domain)
+        lock.unlock(answers, [self._replicas.children[child] for child in children], call, domain)
 
-    return mock.patch.object(Fencing, "give", give)
+    return mock.patch.object(Fencing, "unlock", unlock)
 
 
 async def a_heal_beside_a_write_that_comes_late() -> None:

@@ -255,7 +255,7 @@ def a_lock_that_went_with_its_connection() -> str:
 
 
 def holds_what_a_child_has_forgotten() -> AbstractContextManager[object]:
-    return mock.patch.object(ApplicationLocks, "went", return_value=None)
+    return mock.patch.object(ApplicationLocks, "child_down", return_value=None)
 
 
 def takes_nothing_once_more() -> AbstractContextManager[object]:

@@ -150,5 +150,5 @@ def test_overridden_rename_disables_reliance_on_brick_side_checks() -> None:
         def rename(self, call: Call, old: Loc, new: Loc) -> Any:
             return super().rename(call.with_xdata(None), old, new)
 
-    assert Afr("mirror", [Memory("a"), Memory("b")]).children_refuse_others
-    assert not Afr("mirror", [Memory("a"), CustomRename("b")]).children_refuse_others
+    assert Afr("mirror", [Memory("a"), Memory("b")]).children_check_expected
+    assert not Afr("mirror", [Memory("a"), CustomRename("b")]).children_check_expected

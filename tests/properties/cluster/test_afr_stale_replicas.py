@@ -73,7 +73,7 @@ async def test_entry_change_returns_attributes_of_good_replica(change: str, size
         old, new = Loc((await bench.find("f")).gfid, ROOT_GFID, b"f"), Loc(parent=ROOT_GFID, name=b"g")
         expected = (await bench.top.stat(bench.call, old)).iatt
         if not known:
-            bench.top.replicas.ask_again(old.gfid)
+            bench.top.replicas.invalidate(old.gfid)
         if change == "link":
             returned = (await bench.top.link(bench.call, old, new)).iatt
         elif change == "rename":

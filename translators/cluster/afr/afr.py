@@ -71,7 +71,7 @@ from .scan import INDEX_AT, INDICES
 from .strict import StrictMirror
 from .strict.admin import StrictAdmin
 from .strict.fops import StrictFops
-from .txn.inode_write import WHOLE, Span, change_attributes, change_counters, dated
+from .txn.inode_write import WHOLE, Span, change_attributes, change_counters, with_current_time
 
 R = TypeVar("R")
 Q = TypeVar("Q")
@@ -176,7 +176,7 @@ class Afr(Assembly):
     async def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
         if loc.parent in INDEX_AT:
             raise fail(errno.EPERM, f"{self.name}: only its own healer removes entries from its index")
-        gfid = loc.gfid if _told(call, loc) else await self._there(call, loc)
+        gfid = loc.gfid if _caller_knows_gfid(call, loc) else await self._gfid_at(call, loc)
         if not self.replicas.all_good(gfid):
             await self._protect_versions(gfid)
         return await self.name_changes.unlink(call, loc, gfid, xflags)
@@ -191,7 +191,7 @@ class Afr(Assembly):
             there = (await lookup(self, call.with_xdata(None), Loc(parent=old.parent, name=old.name))).iatt
             if there.is_file:
                 await self.repairs.want_copies(there.gfid, self.wanted_copies.of(new.name))
-        if _told(call, new):
+        if _caller_knows_gfid(call, new):
             await self._protect_versions(new.gfid)
         return await self.name_changes.move(call, old, new, None if call.internal else self._protect_versions)
 
@@ -214,7 +214,7 @@ class Afr(Assembly):
             raise ReplicasDiffer(f"{self.name}: the copies of {gfid.text} are in conflict")
         await self.repairs.keep_edits(gfid)
 
-    async def _there(self, call: Call, loc: Loc) -> Gfid:
+    async def _gfid_at(self, call: Call, loc: Loc) -> Gfid:
         """Return the gfid at a name, or the null gfid if the lookup fails. Clients of a server send no gfid.
 
         Raise EIO if the replicas have different objects there.
@@ -268,12 +268,16 @@ class Afr(Assembly):
 
     async def setattr(self, call: Call, loc: Loc, new: NewAttributes) -> Changed:
         if new.size is None:
-            return await change_attributes(self, self.files, Translator.setattr, call, loc, dated(self, new))
+            return await change_attributes(
+                self, self.files, Translator.setattr, call, loc, with_current_time(self, new)
+            )
         return await self._resize(new, partial(self.truncate, call, loc), partial(self.setattr, call, loc))
 
     async def fsetattr(self, call: Call, fd: Fd, new: NewAttributes) -> Changed:
         if new.size is None:
-            return await change_attributes(self, self.files, Translator.fsetattr, call, fd, dated(self, new))
+            return await change_attributes(
+                self, self.files, Translator.fsetattr, call, fd, with_current_time(self, new)
+            )
         return await self._resize(new, partial(self.ftruncate, call, fd), partial(self.fsetattr, call, fd))
 
     async def _resize(
@@ -300,7 +304,7 @@ class Afr(Assembly):
     async def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Data:
         slot = self.files.opened_for(fd, os.O_RDONLY)
         if slot.missing:
-            await self.files.caught_up(fd)
+            await self.files.reopen_or_fail(fd)
         if self.replicas.unverified and 0 < self.replicas.unverified.get(fd.gfid, 0) <= QUICK_BYTES_MAX:
             await self.repairs.compare(fd.gfid)
         if self.may_have_other_clients and not self.strict_reads and not self.transactions.holds_good_copies(fd.gfid):
@@ -317,7 +321,7 @@ class Afr(Assembly):
     async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Written:
         slot = self.files.opened_for(fd, os.O_WRONLY)
         if slot.missing:
-            await self.files.caught_up(fd)
+            await self.files.reopen_or_fail(fd)
         opened = flags | slot.flags
         stable = opened & os.O_DSYNC != 0
         if opened & os.O_APPEND:
@@ -346,7 +350,7 @@ class Afr(Assembly):
 
     async def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Changed:
         """Make all earlier writes durable, and release this client's eager lock and dirty flag on the file."""
-        await self.files.caught_up(fd)
+        await self.files.reopen_or_fail(fd)
         done = await self.content_changes.change(WHOLE, Translator.fsync, call, (fd, datasync), True, closes=True)
         reply: Changed = done.reply
         await self.transactions.arrived()
@@ -354,7 +358,7 @@ class Afr(Assembly):
 
     async def flush(self, call: Call, fd: Fd) -> Acknowledged:
         """Flush the file and release the caller's locks on it. Raise EBADFD if a lock was lost earlier."""
-        await self.files.followed(fd)
+        await self.files.ensure_open(fd)
         await self.transactions.close_before_flush(fd.gfid)
         self.application_locks.flushed(call, fd)
         reply: Acknowledged
@@ -369,7 +373,7 @@ class Afr(Assembly):
             await self.transactions.arrived()
         if outcomes is not None:
             reply = self.replicas.quorum_reply(outcomes)
-        self.transactions.raise_unsaved(fd.gfid)
+        self.transactions.raise_sync_error(fd.gfid)
         self.files.refuse_lost(fd)
         return reply
 
@@ -411,7 +415,7 @@ class Afr(Assembly):
         if self._trusts_changelog and (reply := await self._list_unmarked(call, fd, size, offset)):
             return reply
         listing, marks = self._slot(fd).listing, None
-        if not offset or listing is None or listing.learns:
+        if not offset or listing is None or listing.has_unknown_objects:
             marks = self.replicas.keys.asked
         asking = call.with_xdata({**(call.xdata or {}), **marks}) if marks else call
         certain = self.strict_reads and not call.internal
@@ -453,7 +457,7 @@ class Afr(Assembly):
         recorded or has not yet been acknowledged to its caller.
         """
         listing = self._slot(fd).listing
-        if offset and listing is not None and listing.has_marks:
+        if offset and listing is not None and listing.may_be_blamed:
             return None
         reply = await self._list(call, fd, size, offset, lambda child, at: child.readdirp(call, fd, size, at))
         begun = self._slot(fd).listing
@@ -550,7 +554,7 @@ class Afr(Assembly):
         return await self.application_locks.lk(call, fd, command, flock)
 
 
-def _told(call: Call, loc: Loc) -> bool:
+def _caller_knows_gfid(call: Call, loc: Loc) -> bool:
     """Return whether the caller supplied the gfid it saw at the name, or is internal and need not.
 
     Clients of a server supply none, nor does a rename to a name that was free.

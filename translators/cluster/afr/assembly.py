@@ -148,7 +148,7 @@ class Assembly(ReplicaSet):
         elif isinstance(event, ObjectsChanged):
             # The other client's change may have missed a replica, and a cache above would keep that stale data.
             for gfid in [gfid for gfid, _ in event.objects] or list(self.replicas.inodes):
-                self.replicas.ask_again(gfid)
+                self.replicas.invalidate(gfid)
             self.rise(event)
         elif isinstance(event, Contention):
             self._contended(event)
@@ -156,9 +156,9 @@ class Assembly(ReplicaSet):
             self.monitor.link_up(child)
             self.fencing.back(child)
         elif isinstance(event, ChildDown):
-            self.offline_log.went(child, event.reason)
+            self.offline_log.child_down(child, event.reason)
             self.fencing.cut(child)
-            self.suspects.went(child)
+            self.suspects.child_down(child)
             self.monitor.link_down(child)
         elif isinstance(event, ChildChanged):
             self.replicas.epoch += 1
@@ -198,7 +198,7 @@ class Assembly(ReplicaSet):
         for child in sorted(online ^ members.online):  # it holds none of the locks of the changes in flight
             self.replicas.epoch += 1
             self.eager_locks.child_state_changed(child)
-            for change in self.replicas.under_way:
+            for change in self.replicas.in_flight:
                 change.live.discard(child)
         members.refresh()
         if arrived:
@@ -209,8 +209,8 @@ class Assembly(ReplicaSet):
         for child in sorted(departed):
             members[child].departures += 1
             members[child].departed_ns = self.seams.clock.time_ns()
-            self.files.went(child)
-            self.application_locks.went(child)
+            self.files.child_down(child)
+            self.application_locks.child_down(child)
         self.application_locks.wake()
         if self.monitor.checking:
             self.resync_markers.mark_where_needed()

@@ -254,13 +254,13 @@ class Keys:
     """Lookup xdata that requests all counters. The values are their sizes, as in GlusterFS."""
     own: frozenset[str] = attrs.field(init=False)
     """All keys reserved by this afr: those of the changelog and of the superblock."""
-    _begun: Sequence[dict[str, bytes]] = attrs.field(init=False)
+    _pre_ops: Sequence[dict[str, bytes]] = attrs.field(init=False)
     """The pre-op xattrop values, by kind of change."""
-    _ended: Sequence[dict[str, bytes]] = attrs.field(init=False)
+    _post_ops: Sequence[dict[str, bytes]] = attrs.field(init=False)
     """The xattrop values of a post-op that blames nobody, by kind of change."""
-    _held: dict[str, bytes] = attrs.field(init=False)
-    _released: dict[str, bytes] = attrs.field(init=False)
-    """`_held` and `_released` are the pre-op and post-op values for an eagerly locked directory."""
+    _eager_pre_op: dict[str, bytes] = attrs.field(init=False)
+    _eager_post_op: dict[str, bytes] = attrs.field(init=False)
+    """`_eager_pre_op` and `_eager_post_op` are the pre-op and post-op values for an eagerly locked directory."""
     entry_pre_op: dict[str, bytes] = attrs.field(init=False)
     """The standard entry pre-op, extended to read `own_dirty`. A GlusterFS brick would store that key."""
 
@@ -296,25 +296,25 @@ class Keys:
         of_root = superblock.keys(self.afr, positions=range(len(self.pending)))
         return frozenset((*of_changes, *of_root, RECORD_KEY, STRICT_KEY, MODE_KEY))
 
-    @_begun.default
+    @_pre_ops.default
     def _default_pre_ops(self) -> Sequence[dict[str, bytes]]:
         zeros = dict.fromkeys(self.pending, ZEROS)
         zeros_of_bytes = {**zeros, self.incomplete: ZEROS}
         return [{self.dirty: packed(kind, 1), **(zeros_of_bytes if kind is Kind.DATA else zeros)} for kind in Kind]
 
-    @_ended.default
+    @_post_ops.default
     def _default_post_ops(self) -> Sequence[dict[str, bytes]]:
         return [{self.dirty: packed(kind, -1)} for kind in Kind]
 
-    @_held.default
+    @_eager_pre_op.default
     def _default_eager_pre_op(self) -> dict[str, bytes]:
         return {self.own_dirty: packed(Kind.ENTRY, 1), **dict.fromkeys((*self.pending, self.dirty), ZEROS)}
 
     @entry_pre_op.default
     def _default_entry_pre_op(self) -> dict[str, bytes]:
-        return {**self._begun[Kind.ENTRY], self.own_dirty: ZEROS}
+        return {**self._pre_ops[Kind.ENTRY], self.own_dirty: ZEROS}
 
-    @_released.default
+    @_eager_post_op.default
     def _default_eager_post_op(self) -> dict[str, bytes]:
         return {self.own_dirty: packed(Kind.ENTRY, -1)}
 
@@ -336,11 +336,11 @@ class Keys:
 
         With `uses_own_dirty`, the dirty flag goes under `own_dirty`.
         """
-        return self._held if uses_own_dirty else self._begun[kind]
+        return self._eager_pre_op if uses_own_dirty else self._pre_ops[kind]
 
     def post_op(self, kind: Kind, uses_own_dirty: bool = False) -> dict[str, bytes]:
         """Return the xattrop values that clear the dirty flag of `pre_op`."""
-        return self._released if uses_own_dirty else self._ended[kind]
+        return self._eager_post_op if uses_own_dirty else self._post_ops[kind]
 
     def tag(self, child: int) -> str:
         """Return the name of a replica in the journal."""

@@ -188,17 +188,17 @@ async def holds_pre_image(afr: ReplicaSet, child: int, iatt: Iatt, pre_image: Pr
         return True
     if pre_image == LACKED:
         return False
-    at_last = (await merged_journal(afr, afr.replicas.own_call(), iatt.gfid)).get(CONTENTS, {}).get(child)
-    if at_last is not None and await _is_unedited(afr, child, iatt, at_last):
+    final_state = (await merged_journal(afr, afr.replicas.own_call(), iatt.gfid)).get(CONTENTS, {}).get(child)
+    if final_state is not None and await _is_unedited(afr, child, iatt, final_state):
         return True
-    is_journaled = at_last is not None or any(iatt.gfid == each.gfid for each in pre_image.each)
+    is_journaled = final_state is not None or any(iatt.gfid == each.gfid for each in pre_image.each)
     return iatt.is_file and is_journaled and await _unchanged_since_heal(afr, child, iatt.gfid)
 
 
 async def was_removed(afr: ReplicaSet, child: int, iatt: Iatt) -> bool:
     """Return whether a file that no other replica has still matches its journaled state at removal."""
-    at_last = (await merged_journal(afr, afr.replicas.own_call(), iatt.gfid)).get(CONTENTS, {}).get(child)
-    return at_last is not None and at_last != UNKNOWN and await afr.clocks.is_still(child, iatt, at_last)
+    final_state = (await merged_journal(afr, afr.replicas.own_call(), iatt.gfid)).get(CONTENTS, {}).get(child)
+    return final_state is not None and final_state != UNKNOWN and await afr.clocks.is_still(child, iatt, final_state)
 
 
 async def _unchanged_since_heal(afr: ReplicaSet, child: int, gfid: Gfid) -> bool:
@@ -449,7 +449,7 @@ async def blame_missing_entries(afr: ReplicaSet, gfid: Gfid, found: Mapping[int,
                     # Without the journal entry, all entries of the blamed replica would count as outdated.
                     update = afr.replicas.keys.blame(lacking, [Kind.ENTRY], {name: LACKED})
                     await update.store(afr.children[holder], call, Loc(gfid))
-                    afr.replicas.ask_again(gfid)
+                    afr.replicas.invalidate(gfid)
     afr.healer.wake()
 
 

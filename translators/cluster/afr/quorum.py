@@ -306,11 +306,11 @@ def file_arbiters(copies: Mapping[int, Copy]) -> frozenset[int]:
 
     Copies that missed data are ignored if there are others, because they may also have missed a change of arbiters.
     """
-    said = {child: copy.record.file_arbiters for child, copy in copies.items() if copy.iatt.is_file}
-    if not any(said.values()):
+    listed = {child: copy.record.file_arbiters for child, copy in copies.items() if copy.iatt.is_file}
+    if not any(listed.values()):
         return NO_REPLICAS
     current = unblamed(copies, (Kind.DATA,))
-    return NO_REPLICAS.union(*(each for child, each in said.items() if child in current or not current))
+    return NO_REPLICAS.union(*(each for child, each in listed.items() if child in current or not current))
 
 
 def readable(copies: Mapping[int, Copy], kinds: Sequence[Kind] = ()) -> frozenset[int]:
@@ -369,7 +369,7 @@ def weight(children: Collection[int]) -> tuple[int, int]:
     return len(children), -min(children, default=0)
 
 
-def knowing(copies: Mapping[int, Copy], majority: int | None) -> frozenset[int]:
+def knowing_parent(copies: Mapping[int, Copy], majority: int | None) -> frozenset[int]:
     """Return the replicas that know an object's parent directory, having missed no rename that others saw.
 
     `copies` holds the counters for missed renames. The result is empty if none are set or the replicas blame each
@@ -381,12 +381,12 @@ def knowing(copies: Mapping[int, Copy], majority: int | None) -> frozenset[int]:
     return frozenset() if found.split else found.sources
 
 
-def standing(
+def vote_on_name(
     found: Mapping[int, Iatt],
     copies: Mapping[Gfid, Mapping[int, Copy]],
     voters: Collection[int],
     majority: int | None,
-    took_part: Collection[int] = (),
+    active: Collection[int] = (),
 ) -> tuple[Gfid | None, frozenset[int]]:
     """Decide which object a name refers to, in a directory with no authoritative replica.
 
@@ -401,18 +401,18 @@ def standing(
     3. Otherwise the object that most voters have here wins, unless more voters have it elsewhere, in which case the
        name is free.
 
-    Ties go to the group with the lowest child index. Voters that `took_part` in the change count first: the others were
+    Ties go to the group with the lowest child index. Voters that `active` in the change count first: the others were
     offline, so clients may have seen the result and built on it.
     """
 
-    def say(group: frozenset[int]) -> tuple[tuple[int, int], ...]:
-        return weight(group.intersection(took_part)), weight(group)
+    def rank(group: frozenset[int]) -> tuple[tuple[int, int], ...]:
+        return weight(group.intersection(active)), weight(group)
 
     holders = {
         iatt.gfid: frozenset(child for child in copies[iatt.gfid] if child in found and found[child].gfid == iatt.gfid)
         for iatt in found.values()
     }
-    right = {gfid: knowing(copies[gfid], majority) & frozenset(voters) for gfid in holders}
+    right = {gfid: knowing_parent(copies[gfid], majority) & frozenset(voters) for gfid in holders}
     stays = [gfid for gfid in holders if holders[gfid] & right[gfid]]
     if stays:
         gfid = max(stays, key=lambda gfid: weight(holders[gfid] & right[gfid]))
@@ -420,9 +420,9 @@ def standing(
     unknown = [gfid for gfid in holders if not right[gfid]]
     if not unknown:
         return None, frozenset().union(*right.values())
-    gfid = max(unknown, key=lambda gfid: say(holders[gfid]))
+    gfid = max(unknown, key=lambda gfid: rank(holders[gfid]))
     elsewhere = frozenset(child for child in copies[gfid] if child in voters and child not in found)
-    if say(elsewhere) > say(holders[gfid]) or not holders[gfid]:
+    if rank(elsewhere) > rank(holders[gfid]) or not holders[gfid]:
         return None, elsewhere
     return gfid, holders[gfid]
 
@@ -500,7 +500,7 @@ def is_unsettled(current: Set[int], dirty: Set[int], quorum: Quorum) -> bool:
     return not current.isdisjoint(dirty) and not (quorum.overlaps and quorum.met(current - dirty))
 
 
-def taking_part(directory: Mapping[int, Copy]) -> frozenset[int]:
+def with_entry_pre_op(directory: Mapping[int, Copy]) -> frozenset[int]:
     """Return the replicas of a directory that carry the pre-op of an entry operation."""
     return frozenset(child for child, copy in directory.items() if copy.record.dirty[Kind.ENTRY])
 

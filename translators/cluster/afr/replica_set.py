@@ -63,13 +63,13 @@ class ReadChoice:
     children: int
     shared: frozenset[int] = frozenset()
     """The children that are shared with other clients (see `used_by_others`)."""
-    under_way: list[int] = field(init=False)
+    in_flight: list[int] = field(init=False)
     """The number of outstanding reads on each child."""
     _hashed: bool = field(init=False)
     _salt: int = field(init=False, default=0)
 
     def __attrs_post_init__(self) -> None:
-        self.under_way = [0] * self.children
+        self.in_flight = [0] * self.children
         self._hashed = self.mode in (HashMode.BY_GFID, HashMode.BY_GFID_AND_CLIENT)
 
     def set_client_salt(self, number: int) -> None:
@@ -102,7 +102,7 @@ class ReadChoice:
             if hashed in candidates:
                 return hashed
         if self.mode is HashMode.FEWEST_READS:
-            return min(sorted(candidates), key=self.under_way.__getitem__)
+            return min(sorted(candidates), key=self.in_flight.__getitem__)
         return min(candidates)
 
 
@@ -166,7 +166,7 @@ class FilesInUse(Protocol):
     """The interface of the open-file table that heals use."""
 
     def in_conflict(self, gfid: Gfid) -> None: ...
-    async def follow_all(self, gfid: Gfid) -> None: ...
+    async def reopen_all(self, gfid: Gfid) -> None: ...
     def is_written(self, gfid: Gfid) -> bool: ...
     def stop_writers(self, gfid: Gfid) -> None: ...
     def decided(self, gfid: Gfid, right: frozenset[int]) -> None: ...
@@ -246,7 +246,7 @@ class ReplicaSet(AfrSettings):
         return [node for node in children_first(self) if node.remote or features_of(node).native_server]
 
     @property
-    def children_refuse_others(self) -> bool:
+    def children_check_expected(self) -> bool:
         """Whether every child refuses to replace an object other than the one the caller expects."""
         return all(features_of(child).checked_rename for child in self.children)
 

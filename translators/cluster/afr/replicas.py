@@ -133,15 +133,15 @@ class Inspection:
 
     def __attrs_post_init__(self) -> None:
         self.file_arbiters = file_arbiters(self.copies)
-        self.changing = self._marked(self.copies)
+        self.changing = self._has_foreign_dirty(self.copies)
 
-    def _marked(self, copies: Mapping[int, Copy]) -> bool:
+    def _has_foreign_dirty(self, copies: Mapping[int, Copy]) -> bool:
         return any(copy.record.dirty != self.own_dirty_counts.get(child, NONE) for child, copy in copies.items())
 
     @property
     def may_change(self) -> bool:
         """Like `changing`, but ignoring the dirty flags of stale copies, which remain until a heal."""
-        return self._marked(self.good or self.copies)
+        return self._has_foreign_dirty(self.good or self.copies)
 
     def unsettled(self, quorum: Quorum) -> list[Kind]:
         """Return the kinds of change, other than of entries, in which the good copies may differ from a later heal."""
@@ -193,7 +193,7 @@ class Inspection:
         if not self.changing or not self.may_change:
             return NO_REPLICAS
         of_each = zip(*(copy.record.pending for copy in self.copies.values()), strict=True)
-        return frozenset(child for child, said in enumerate(of_each) if not any(each[Kind.ENTRY] for each in said))
+        return frozenset(child for child, blame in enumerate(of_each) if not any(each[Kind.ENTRY] for each in blame))
 
     @property
     def split(self) -> bool:
@@ -239,15 +239,15 @@ class Replicas:
     locked_at: int = field(init=False, default=0)
     """The `moment` when an application last got a lock. Its next read of each file first settles unknown outcomes."""
     inodes: Inodes[InodeState] = field(init=False, factory=lambda: Inodes(InodeState))
-    under_way: set[InFlightChange] = field(init=False, factory=set)
+    in_flight: set[InFlightChange] = field(init=False, factory=set)
     """Changes that have their own transaction, until its last step completes."""
-    announcing: dict[Gfid, set[InFlightChange]] = field(init=False, factory=dict)
+    dirtying: dict[Gfid, set[InFlightChange]] = field(init=False, factory=dict)
     """This client's transactions that have sent their pre-op but not their post-op, by directory."""
     forgotten: frozenset[int] = field(init=False, default=NO_REPLICAS)
     """Replicas missing from the spec that the operator has permanently removed since this process started."""
     skipped_mounts: set[tuple[Gfid, bytes, int]] = field(init=False, factory=set)
     """The mount points inside bricks that have been logged, as directory, name and child."""
-    parted: set[Gfid] = field(init=False, factory=set)
+    awaiting_split: set[Gfid] = field(init=False, factory=set)
     """Large files that have several names because they were renamed out of band on some replicas.
 
     They cannot be written until a heal has created a separate file for each name.
@@ -380,14 +380,14 @@ class Replicas:
             if not state.readable:
                 state.epoch = NO_EPOCH
 
-    def ask_again(self, gfid: Gfid) -> None:
+    def invalidate(self, gfid: Gfid) -> None:
         """Force an inspection before the next read, as after a change with an unknown outcome."""
         self._changed(gfid).epoch = NO_EPOCH
 
     def expire(self, gfid: Gfid) -> None:
         """Force an inspection before the next read, because a replica may have missed another client's change.
 
-        Unlike `ask_again`, this does not slow down changes, whose pre-op reads the blame anyway.
+        Unlike `invalidate`, this does not slow down changes, whose pre-op reads the blame anyway.
         """
         self._changed(gfid).inspected_at = -1
 
@@ -434,7 +434,7 @@ class OfflineLog:
         """The replicas whose return is to be logged, each with whether its absence was."""
         self._closed = False
 
-    def went(self, child: int, reason: str) -> None:
+    def child_down(self, child: int, reason: str) -> None:
         """Record that a child went down, and log it if it was active."""
         if not self._closed:
             self._logged.setdefault(child, False)
@@ -520,7 +520,7 @@ class SuspectReplicas:
             self.rebuilt.discard(child)
         return True
 
-    def went(self, child: int) -> None:
+    def child_down(self, child: int) -> None:
         """Handle a child going down. It may lose power again, and with it whatever a heal copied to it."""
         self.rebuilding.discard(child)
         self.rebuilt.discard(child)

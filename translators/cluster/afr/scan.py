@@ -319,7 +319,7 @@ class GfidLocator:
             if fresh or child not in self._searches:
                 self._searches[child] = TreeSearch(child, call)
             place = await self._searches[child].find(gfid)
-            if place is not None and await stands(child, call, place, gfid):
+            if place is not None and await is_at(child, call, place, gfid):
                 return place
         raise fail(errno.ENOENT, f"{child.name} has no directory entry for {gfid.text}")
 
@@ -330,7 +330,7 @@ class GfidLocator:
         return await self._searches[child].find(gfid, QUICK_SEARCH_NAMES)
 
 
-async def stands(child: Translator, call: Call, place: Loc, gfid: Gfid) -> bool:
+async def is_at(child: Translator, call: Call, place: Loc, gfid: Gfid) -> bool:
     try:
         return (await child.lookup(call, place)).iatt.gfid == gfid
     except OSError:

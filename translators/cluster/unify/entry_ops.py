@@ -43,7 +43,7 @@ from volgraph.graph._attrs import define
 from volgraph.graph.features import InlineFile
 from volgraph.graph.xdata import CONTENTS_KEY, LOST_KEY
 from volgraph.translators.common.cluster import first_error
-from volgraph.translators.common.missed_changes import expected_by, refuse_others
+from volgraph.translators.common.missed_changes import check_expected, expected_by
 
 from .attrs import ABSENT, NO_SPACE, merged
 from .backlog import (
@@ -383,7 +383,7 @@ async def unlink(members: Members, call: Call, loc: Loc, xflags: int) -> Removed
         found = await object_at(members, call.with_xdata(None), loc)
         if found.is_dir:
             raise fail(errno.EISDIR, loc.name)
-        refuse_others(expected_by(call), found.gfid)
+        check_expected(expected_by(call), found.gfid)
         if call.asked(LOST_KEY) is not None and (inner := await require_lost(members, call, found)) is not None:
             with suppress(FileNotFoundError):  # an earlier attempt was interrupted
                 await inner.unlink(call, loc, xflags)
@@ -472,7 +472,7 @@ async def rmdir(members: Members, call: Call, loc: Loc, xflags: int) -> Removed:
         found = await object_at(members, call.with_xdata(None), loc)
         if not found.is_dir:
             raise fail(errno.ENOTDIR, loc.name)
-        refuse_others(expected_by(call), found.gfid)
+        check_expected(expected_by(call), found.gfid)
         if not await is_empty(members.namespace, members.own_call(), found.gfid):
             raise fail(errno.ENOTEMPTY, loc.name)
         outcomes = await members.ask_children(Translator.rmdir, call, loc, xflags)
@@ -509,7 +509,7 @@ async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
         plain = call.with_xdata(None)
         target = await object_or_none(members, plain, new)
         source = await object_at(members, plain, old)
-        refuse_others(expected_by(call), None if target is None else target.gfid, source.gfid)
+        check_expected(expected_by(call), None if target is None else target.gfid, source.gfid)
         if target is not None and target.gfid == source.gfid:
             return await _stay(members, call, old, new, source, target)
         renaming = members.children_up if source.is_dir else children_with_name(source)

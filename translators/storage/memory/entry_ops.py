@@ -33,7 +33,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.features import InlineFile
 from volgraph.graph.xdata import PRE_IMAGE_KEY
-from volgraph.translators.common.missed_changes import refuse_others
+from volgraph.translators.common.missed_changes import check_expected
 from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID, removal_xdata
 
 from .. import permissions
@@ -410,7 +410,7 @@ def _pre_images(node: MemoryNode, call: Call, gone: Inode | None, moved: Inode |
     """
     if call.asked(PRE_IMAGE_KEY) is None:
         return None
-    refuse_others(call.asked(PRE_IMAGE_KEY), *(None if inode is None else inode.gfid for inode in (gone, moved)))
+    check_expected(call.asked(PRE_IMAGE_KEY), *(None if inode is None else inode.gfid for inode in (gone, moved)))
     iatts = [None if inode is None else inode.iatt for inode in (gone, moved)]
     return node.store.missed.pre_image_xdata(*iatts)
 

@@ -71,7 +71,7 @@ from ..changelog import (
     unpacked,
 )
 from ..journal import NO_JOURNAL, contents_pre_images, matches_journal
-from ..locks.held import given
+from ..locks.held import wait_for_unlocks
 from ..locks.internal import InodeLock
 from ..quorum import Copy, conflict, later_than_accusers
 from ..reconcile.inode import may_hide_an_edit
@@ -510,12 +510,12 @@ class Batch:
             return []  # membership changed: a child may have lost power, and with it the writes before the sync
         files = await self._each(files, partial(self._clear_counters, on_new=False))
         for file in files:
-            self.afr.replicas.ask_again(file.healing.gfid)
+            self.afr.replicas.invalidate(file.healing.gfid)
         await self._each(list(filter(self._is_still_blamed, files)), self._journal_heal_targets)
         files = await self._synced(files, _blaming_sources)
         healed = [file.healing for file in await self._each(files, partial(self._clear_counters, on_new=True))]
         for each in healed:
-            self.afr.replicas.ask_again(each.gfid)
+            self.afr.replicas.invalidate(each.gfid)
         return [HealedFile(each.gfid, *each.roles()) for each in healed]
 
     def _is_still_blamed(self, file: SmallFile) -> bool:
@@ -581,9 +581,9 @@ class Batch:
         answers: Answers[Any] = Answers()
         for file in files:
             for each in sorted(file.locked) if not domain else file.locked & {domain}:
-                self.afr.fencing.give(answers, file.locked_on, file.lock, self.call, each)
+                self.afr.fencing.unlock(answers, file.locked_on, file.lock, self.call, each)
                 file.locked.remove(each)
-        await given(self.afr, answers)
+        await wait_for_unlocks(self.afr, answers)
 
 
 # --- creating missing copies ------------------------------------------------------------------------------------------
@@ -872,7 +872,7 @@ class DirectCopy:
         """
         failed = set[Gfid]()
         for file in files:
-            self.afr.replicas.ask_again(file.gfid)
+            self.afr.replicas.invalidate(file.gfid)
         for child, session in enumerate(self._sessions):
             marked = [file for file in files if child in which(file) and file.marks[child]]
             unchanged = {file.gfid: file.marks[child] for file in marked if session.can_clear(file.gfid)}

@@ -175,7 +175,7 @@ async def save_data_as_conflict(healing: HealContext, child: int) -> Gfid:
         what = f"cannot save a conflict copy of {iatt.size:,} bytes on {healing.name(child)}"
         failure = OSError(error.errno, f"{what}: {os.strerror(error.errno)}")
         raise on_replicas(failure, [(healing.name(child), error.errno)]) from error
-    healing.afr.replicas.ask_again(place.parent)
+    healing.afr.replicas.invalidate(place.parent)
     return place.parent
 
 

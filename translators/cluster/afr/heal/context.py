@@ -672,7 +672,7 @@ class HealContext:
         await self._sync(
             {witness for witness in good if any(records[witness].pending[other][kind] for other in healed)}
         )
-        self.afr.replicas.ask_again(self.gfid)
+        self.afr.replicas.invalidate(self.gfid)
 
     async def _clear_pending_on_unhealed(self, good: frozenset[int]) -> None:
         """Clear the blame against healed copies on any copy that could not be healed, such as on a full disk.
@@ -702,7 +702,7 @@ class HealContext:
         await self._sync(self.copies.keys())
         for child, update in updates.items():
             await self.store(update, [child])
-        self.afr.replicas.ask_again(self.gfid)
+        self.afr.replicas.invalidate(self.gfid)
 
     def _stale_nonmembers(self, kind: Kind, records: Collection[Changelog]) -> set[int]:
         """Return the stale replicas among those that do not participate in this heal.

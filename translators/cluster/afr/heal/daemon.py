@@ -319,7 +319,7 @@ class HealDaemon(HealService):
             undecided = [item.gfid for item in report.split_brain if item.gfid not in (marked or ())]
             await heal_ended(self.afr, full and self.afr.replicas.all_online, undecided)
             await prune_conflict_copies(self.afr)
-        self.afr.replicas.parted.clear()
+        self.afr.replicas.awaiting_split.clear()
         return report
 
     async def _yield_to_waiters(self) -> None:

@@ -33,7 +33,7 @@ from volgraph.volspec.errors import printable
 from ..changelog import CONTENTS, Kind, Update
 from ..journal import blame_contents, forget, keeps_journal, merged_journal
 from ..listing import COPYING, GLUSTERFS_OWN, PARKED_PREFIX, attributes_of, entries_of, inside, offering_gfid
-from ..quorum import conflict, contents_of, taking_part
+from ..quorum import conflict, contents_of, with_entry_pre_op
 from ..read.inspection import ABSENT, copies_of, look, may_be_newer
 from ..read.lookup import is_abandoned
 from ..reconcile.entry import (
@@ -108,7 +108,7 @@ async def note_damage(healing: HealContext) -> None:
                 )
         if update:
             await healing.store(update, [witness])
-            afr.replicas.ask_again(healing.gfid)
+            afr.replicas.invalidate(healing.gfid)
         if copy.iatt.is_dir and witness not in healing.damaged:
             for iatt in await inside(healing.child(witness), healing.call, healing.gfid):
                 known = healing.run.out_of_reach.setdefault(iatt.gfid, set())
@@ -344,7 +344,7 @@ class Adoption:
                 await blame_contents(self.healing.afr, self.healing.call, shared, child, holders)
             if alike and holders and own_kind == FILE:
                 self.healing.afr.replicas.uncompared.add(shared)
-                self.healing.afr.replicas.ask_again(shared)
+                self.healing.afr.replicas.invalidate(shared)
             namesakes = () if pre_images else holding.values()  # a missed change explains a difference
             iatt = await self._request_gfid(child, name, shared if alike else self._new_gfid(), namesakes)
             if iatt is not None and await self._is_one_of(child, iatt, pre_images):
@@ -633,7 +633,7 @@ class DirectoryHeal:
                 if any(not pending[other][Kind.ENTRY] for other in others):
                     held = {name: LACKED} if await keeps_journal(self.healing.child(witness), self.healing.call) else {}
                     await self.healing.store(keys.blame(others, [Kind.ENTRY], held), [witness])
-        self.healing.afr.replicas.ask_again(self.healing.gfid)
+        self.healing.afr.replicas.invalidate(self.healing.gfid)
 
     async def _unpark(self) -> None:
         """Unpark the objects that survive only where a killed heal has parked them."""
@@ -982,7 +982,7 @@ class DirectoryHeal:
         is_newer = own is not None and all(own.record.pending[holder][Kind.DATA] for holder in holders)
         if is_newer and await healing.run.locator.find_bounded(healing.child(child), healing.call, gfid) is None:
             self.plans[name] = Absent()  # keep this pass from filling the name
-            healing.afr.replicas.parted.add(gfid)
+            healing.afr.replicas.awaiting_split.add(gfid)
             self.found(gfid)
             raise HealBlocked(f"its latest version was moved out of {healing.name(child)}, and must be healed first")
 
@@ -1078,4 +1078,4 @@ async def _settle(healing: HealContext, found: Callable[[Gfid], None]) -> None:
 
 async def _is_in_doubt(healing: HealContext) -> bool:
     await healing.inspect()
-    return any(healing.copies[child].iatt.is_dir for child in taking_part(healing.copies))
+    return any(healing.copies[child].iatt.is_dir for child in with_entry_pre_op(healing.copies))

@@ -143,7 +143,7 @@ class EntryActions:
         for witness in holders if sink not in healing.afr.suspects.rebuilding else ():
             held = await self._pre_images_for(witness, sink, iatt, out_of_band)
             await healing.store(healing.keys.blame([sink], contents_of(iatt), held), [witness], iatt.gfid)
-        healing.afr.replicas.ask_again(iatt.gfid)
+        healing.afr.replicas.invalidate(iatt.gfid)
         asked: dict[str, Any] = {"gfid-req": iatt.gfid}
         if iatt.is_file:  # it starts empty, and must not be read like that if the other replicas go offline
             asked[healing.afr.replicas.keys.incomplete] = packed(Kind.DATA, 1)

@@ -183,7 +183,7 @@ async def _recreate(afr: ReplicaSet, child: Translator, entries: Sequence[LostEn
         update = keys.blame([afr.replicas.index[child]], [kind], pre_images)
         for holder in holders:
             await update.store(afr.children[holder], call, Loc(iatt.gfid))
-        afr.replicas.ask_again(iatt.gfid)
+        afr.replicas.invalidate(iatt.gfid)
 
     await blame(Kind.METADATA, {})
     lost = {LOST_KEY: bytes(iatt.gfid)}

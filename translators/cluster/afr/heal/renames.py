@@ -43,7 +43,7 @@ from ..locks.held import held
 from ..locks.internal import InodeLock
 from ..read.inspection import ABSENT, copies_of, look, lookup_move_counters, moved_copies
 from ..replica_set import ReplicaSet
-from ..scan import MISSED, index_of, stands, walk
+from ..scan import MISSED, index_of, is_at, walk
 from .context import HealBlocked, HealContext, Run
 
 # --- out-of-band renames ----------------------------------------------------------------------------------------------
@@ -65,7 +65,7 @@ async def name_it_lacks(healing: HealContext, source: int, sinks: Collection[int
     with suppress(OSError):
         place = await healing.run.locator.find_bounded(healing.child(source), healing.call, healing.gfid)
         for child in local:
-            if place is not None and not await stands(child, healing.call, place, healing.gfid):
+            if place is not None and not await is_at(child, healing.call, place, healing.gfid):
                 return place
     return None
 
@@ -97,7 +97,7 @@ async def _diverging_ancestors(
     way, call = [directory], healing.call
     while way[0] != ROOT_GFID:
         place = await healing.run.locator.find_bounded(healing.child(source), call, way[0])
-        if place is None or all([await stands(healing.child(sink), call, place, way[0]) for sink in sorted(sinks)]):
+        if place is None or all([await is_at(healing.child(sink), call, place, way[0]) for sink in sorted(sinks)]):
             break
         way.insert(0, place.parent)
     return way
@@ -115,10 +115,10 @@ async def was_renamed_out_of_band(healing: HealContext, child: int, gfid: Gfid) 
     if not _is_local(node) and not await was_used_alone(healing, child):
         return False
     place = await healing.run.locator.find_bounded(node, call, gfid)
-    if place is None or place.name.startswith(PARKED_PREFIX) or not await stands(node, call, place, gfid):
+    if place is None or place.name.startswith(PARKED_PREFIX) or not await is_at(node, call, place, gfid):
         return False
     others = [other for other in healing.members if other != child]
-    if any([await stands(healing.child(other), call, place, gfid) for other in others]):
+    if any([await is_at(healing.child(other), call, place, gfid) for other in others]):
         return False
     copies = copies_of(afr.replicas.keys, await look(afr, call, Loc(place.parent)))
     if len(copies) < len(healing.members) or any(any(copy.record.dirty) for copy in copies.values()):
@@ -161,7 +161,7 @@ def unplaced_objects(run: Run) -> set[Gfid]:
 async def forget_relocated(afr: ReplicaSet, run: Run) -> None:
     """Forget the misplaced objects that have since been moved, for example by another heal."""
     for (child, gfid), place in list(run.misplaced.items()):
-        if not await stands(afr.children[child], afr.replicas.own_call(), place, gfid):
+        if not await is_at(afr.children[child], afr.replicas.own_call(), place, gfid):
             del run.misplaced[child, gfid]
 
 

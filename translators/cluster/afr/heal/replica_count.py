@@ -66,7 +66,7 @@ async def record_arbiters(healing: HealContext, right: frozenset[int]) -> None:
             changed = True
     if changed:
         await healing.refresh()
-        healing.afr.replicas.ask_again(healing.gfid)
+        healing.afr.replicas.invalidate(healing.gfid)
 
 
 async def arbiter_xattrs(healing: HealContext, gfid: Gfid, holders: Collection[int]) -> Mapping[str, bytes]:

@@ -233,7 +233,7 @@ async def _mark_outcome_unknown(
         for outcome in await answers.all():
             if outcome.error is not None:
                 raise outcome.error
-        afr.replicas.ask_again(gfid)
+        afr.replicas.invalidate(gfid)
 
 
 # --- nested split-brain -----------------------------------------------------------------------------------------------

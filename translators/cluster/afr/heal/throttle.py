@@ -96,7 +96,7 @@ class Throttle:
 
     def _callers_share(self, afr: ReplicaSet, now: float) -> float:
         """Return the callers' share of time for the work since the last pause, in seconds; 0 if they are idle."""
-        if self._paused is None or not (afr.eager_locks.any_open or any(afr.choice.under_way)):
+        if self._paused is None or not (afr.eager_locks.any_open or any(afr.choice.in_flight)):
             return 0.0
         return min((now - self._paused) * CALLERS_SHARE, YIELD_SECONDS_MAX)
 

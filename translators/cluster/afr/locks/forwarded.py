@@ -27,7 +27,7 @@ from volgraph.graph.xdata import WITHDRAW_KEY
 from ..quorum import combined_error
 from ..replica_set import ReplicaSet
 from ..replicas import Replicas
-from .held import give, given
+from .held import unlock, wait_for_unlocks
 from .internal import EntryLock, FcntlLock, InodeLock, Lock
 
 
@@ -62,7 +62,7 @@ class Waiter:
     """Awaited after each blocking wait, before the next replica is asked."""
     since: dict[int, int] = field(factory=dict)
     """As in `Granted`."""
-    giving_back: ReplyFuture[Any] | None = None
+    unlocking: ReplyFuture[Any] | None = None
     """After a cancellation: settled when everything has been released."""
     holds: list[int] = field(factory=list)
     """Once the lock is fully acquired: the replicas that granted it, and fenced ones that still may."""
@@ -135,9 +135,9 @@ class LockAcquisition:
         fenced = self.afr.fencing.fenced
         return [child for child, outcome in self.outcomes.items() if outcome.ok or child in fenced]
 
-    async def give(self) -> None:
+    async def unlock(self) -> None:
         """Release the lock on all replicas in `asked`, and wait for the replies."""
-        await given(self.afr, give(self.afr, self.asked, self.call, self.lock, self.domain))
+        await wait_for_unlocks(self.afr, unlock(self.afr, self.asked, self.call, self.lock, self.domain))
         self.outcomes = {}
 
     async def everywhere(self) -> None:
@@ -146,7 +146,7 @@ class LockAcquisition:
 
     async def wait_in_order(self) -> None:
         """Block on one replica after another. All clients use the same order, which prevents deadlock."""
-        await self.give()
+        await self.unlock()
         for child in sorted(self.afr.replicas.up):
             await self._wait_on(child)
 
@@ -162,7 +162,7 @@ class LockAcquisition:
         """
         for _ in range(TURNS_MAX):
             first = self.busy[0]
-            await self.give()
+            await self.unlock()
             await self._wait_on(first)
             await self._take([child for child in self.afr.replicas.up if child < first], wait=False)
             if not self.busy:
@@ -173,7 +173,7 @@ class LockAcquisition:
             if self.waiter.gave_up or (not self.busy and self._decided):
                 return
             if not self.busy:
-                await self.give()
+                await self.unlock()
                 await self.everywhere()
                 if not self.busy:
                     return
@@ -200,7 +200,7 @@ class LockAcquisition:
             await self._run_after_wait()
             outcome = self.outcomes.get(child)
             if outcome is not None and outcome.error is not None and outcome.errno == errno.EDEADLK:
-                await self.give()
+                await self.unlock()
                 raise outcome.error
 
     async def _run_after_wait(self) -> None:
@@ -208,7 +208,7 @@ class LockAcquisition:
             if self.waiter.after_wait is not None:
                 await self.waiter.after_wait()
         except OSError:
-            await self.give()
+            await self.unlock()
             raise
 
     async def _take(self, children: Sequence[int], wait: bool) -> None:
@@ -224,7 +224,9 @@ class LockAcquisition:
         except Exception:  # a bug in a child, which may nevertheless have granted the lock
             unsure = {afr.replicas.index[each.child] for each in answers.outcomes if each.errno in (0, errno.EIO)}
             with suppress(Exception):
-                await given(afr, give(afr, sorted(unsure.union(self.asked)), self.call, self.lock, self.domain))
+                await wait_for_unlocks(
+                    afr, unlock(afr, sorted(unsure.union(self.asked)), self.call, self.lock, self.domain)
+                )
             raise
         self.outcomes |= {afr.replicas.index[outcome.child]: outcome for outcome in outcomes}
 
@@ -234,7 +236,7 @@ def withdraw(afr: ReplicaSet, waiter: Waiter, call: Call, lock: Lock, domain: st
     child, waiter.waits_on = waiter.waits_on, None
     if child is not None:
         withdrawing = call.with_xdata({**(call.xdata or {}), WITHDRAW_KEY: 1})
-        lock.give(Answers(), (afr.children[child],), withdrawing, domain)
+        lock.unlock(Answers(), (afr.children[child],), withdrawing, domain)
 
 
 class CallerLocks:
@@ -263,9 +265,9 @@ class CallerLocks:
         except BaseException:
             waiter.gave_up = True
             withdraw(afr, waiter, call, lock, domain)
-            waiter.giving_back = work
+            waiter.unlocking = work
             if work.settled:
-                waiter.giving_back = afr.tasks.start(given(afr, give(afr, waiter.holds, call, lock, domain)))
+                waiter.unlocking = afr.tasks.start(wait_for_unlocks(afr, unlock(afr, waiter.holds, call, lock, domain)))
             raise
 
     async def _hold(self, call: Call, lock: Lock, domain: str, wait: bool, waiter: Waiter) -> Granted:
@@ -279,22 +281,22 @@ class CallerLocks:
                 refused = asking.outcomes[asking.busy[0]].error
                 assert refused is not None
                 if not wait:
-                    await asking.give()
+                    await asking.unlock()
                     raise refused
                 await (asking.wait_in_turn() if isinstance(lock, FcntlLock) else asking.wait_in_order())
             if not waiter.gave_up and replicas.quorum.met(asking.granted.on(replicas)):
                 try:
                     await self._revalidate(lock, wait)
                 except Exception:  # a bug in a child
-                    await asking.give()
+                    await asking.unlock()
                     raise
         if waiter.gave_up:
-            await asking.give()
+            await asking.unlock()
             raise fail(errno.ECANCELED, replicas.name)
         granted = asking.granted
         if not replicas.quorum.met(granted.on(replicas)):
             error = combined_error([outcome for outcome in asking.outcomes.values() if not outcome.ok])
-            await asking.give()
+            await asking.unlock()
             raise error
         waiter.holds = asking.asked
         granted.reply = asking.outcomes[granted.children[0]].value
@@ -326,14 +328,16 @@ class CallerLocks:
             with suppress(OSError):  # the lock is valid regardless, and the holder's next read meets the same error
                 await self._settle(gfid)
 
-    async def give_back(self, call: Call, lock: Lock, domain: str) -> Any:
+    async def unlock(self, call: Call, lock: Lock, domain: str) -> Any:
         """Unlock on all replicas and withdraw blocked requests. Fail only if no replica held the lock.
 
         Children that are down get the unlock too, because a cluster may have children that are up and still hold the
         lock.
         """
         self.waiters.give_up(call, lock, domain)
-        outcomes = await given(self._afr, give(self._afr, range(len(self._afr.children)), call, lock, domain))
+        outcomes = await wait_for_unlocks(
+            self._afr, unlock(self._afr, range(len(self._afr.children)), call, lock, domain)
+        )
         for outcome in outcomes:
             if outcome.ok:
                 return outcome.value
@@ -360,7 +364,7 @@ class CallerLocks:
             raise error
         reply: Acknowledged
         if unlocks:
-            reply = await self.give_back(call, lock, domain)
+            reply = await self.unlock(call, lock, domain)
         else:
             reply = (await self.hold(call, lock, domain, waits)).reply
         return reply

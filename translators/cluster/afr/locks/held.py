@@ -42,7 +42,7 @@ async def held(
             for waits in attempts:
                 answers, node = Answers(), (afr.children[child],)
                 lock.take(answers, node, call, domain, waits)
-                withdraw = partial(lock.give, Answers(), node, call, domain) if waits else None
+                withdraw = partial(lock.unlock, Answers(), node, call, domain) if waits else None
                 (outcome,) = await afr.fencing.gather(answers, afr.replicas.up, before, withdraw)
                 if outcome.errno != errno.EAGAIN:
                     break
@@ -52,10 +52,10 @@ async def held(
                 raise outcome.error
         yield
     finally:
-        unlocked = give(afr, asked, call, lock, domain)
+        unlocked = unlock(afr, asked, call, lock, domain)
         if not answers.complete:
             afr.tasks.start(_unlock_once_granted(afr, asked[-1], answers, call, lock, domain))
-        await given(afr, unlocked)
+        await wait_for_unlocks(afr, unlocked)
 
 
 async def _unlock_once_granted(
@@ -64,16 +64,16 @@ async def _unlock_once_granted(
     """Release a lock that is granted late by a child that cannot withdraw a blocked request."""
     (outcome,) = await answers.all()
     if outcome.ok:
-        await given(afr, give(afr, [child], call, lock, domain))
+        await wait_for_unlocks(afr, unlock(afr, [child], call, lock, domain))
 
 
-def give(afr: ReplicaSet, children: Sequence[int], call: Call, lock: Lock, domain: str) -> Answers[Any]:
+def unlock(afr: ReplicaSet, children: Sequence[int], call: Call, lock: Lock, domain: str) -> Answers[Any]:
     """Send the unlocks without waiting for the replies."""
     answers: Answers[Any] = Answers()
-    afr.fencing.give(answers, children, lock, call, domain)
+    afr.fencing.unlock(answers, children, lock, call, domain)
     return answers
 
 
-async def given(afr: ReplicaSet, unlocks: Answers[Any]) -> list[Outcome[Any]]:
+async def wait_for_unlocks(afr: ReplicaSet, unlocks: Answers[Any]) -> list[Outcome[Any]]:
     """Wait for the replies to the unlocks."""
     return await afr.fencing.gather(unlocks, frozenset(afr.replicas.up))

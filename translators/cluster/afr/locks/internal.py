@@ -37,7 +37,7 @@ class Lock(Protocol):
         """Send the lock request to these children."""
         ...
 
-    def give(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str) -> None:
+    def unlock(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str) -> None:
         """Send the unlock to these children."""
         ...
 
@@ -70,7 +70,7 @@ class InodeLock:
     def take(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str, wait: bool) -> None:
         self._wind(to, children, call, domain, LockCommand.WAIT if wait else LockCommand.SET, self.flock.type)
 
-    def give(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str) -> None:
+    def unlock(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str) -> None:
         self._wind(to, children, call, domain, LockCommand.SET, LockType.UNLOCK)
 
     def _wind(
@@ -107,7 +107,7 @@ class EntryLock:
     def take(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str, wait: bool) -> None:
         self._wind(to, children, call, domain, EntryLockCommand.LOCK if wait else EntryLockCommand.TRY)
 
-    def give(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str) -> None:
+    def unlock(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str) -> None:
         self._wind(to, children, call, domain, EntryLockCommand.UNLOCK)
 
     def _wind(
@@ -124,7 +124,7 @@ class FcntlLock:
     """An application's fcntl lock, which has no domain.
 
     `kept` returns what the owner previously held in the range, as pieces that cover it. The new lock replaces those
-    pieces, so `give` restores them.
+    pieces, so `unlock` restores them.
     """
 
     target: Fd
@@ -142,7 +142,7 @@ class FcntlLock:
     def take(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str, wait: bool) -> None:
         to.wind(children, Translator.lk, call, self.target, LockCommand.WAIT if wait else LockCommand.SET, self.flock)
 
-    def give(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str) -> None:
+    def unlock(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str) -> None:
         pieces = self.kept() if call.asked(WITHDRAW_KEY) is None else ()
         for flock in pieces or [attrs.evolve(self.flock, type=LockType.UNLOCK)]:
             to.wind(children, Translator.lk, call, self.target, LockCommand.SET, flock)

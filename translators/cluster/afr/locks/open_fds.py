@@ -76,7 +76,7 @@ class OpenFd:
     """The replicas in `missing` that may still have the fd open, but perhaps without its locks."""
     epoch: int = 0
     """The membership epoch of the last attempt to reopen the fd."""
-    following: ReplyFuture[None] | None = None
+    reopening: ReplyFuture[None] | None = None
     """The reopen attempt in progress, if any."""
     lost: bool = False
     """Whether another client may hold a lock that was taken through this fd. Reads and writes then fail."""
@@ -88,7 +88,7 @@ class OpenFd:
     Reads, writes and locks then fail.
     """
 
-    def doubt(self, children: Collection[int]) -> None:
+    def mark_unsure(self, children: Collection[int]) -> None:
         """Mark the fd as uncertain on these replicas: it may still be open, but its locks may be gone."""
         self.unsure |= frozenset(children) - self.missing
         self.missing |= frozenset(children)
@@ -109,7 +109,7 @@ class LocksOfFiles(Protocol):
     """The interface of `ApplicationLocks` that `OpenFiles` uses."""
 
     async def reacquire(self, fd: Fd, children: frozenset[int]) -> frozenset[int]: ...
-    def bad_on(self, fd: Fd, child: int) -> None: ...
+    def fd_rejected_by(self, fd: Fd, child: int) -> None: ...
 
 
 class OpenFiles:
@@ -184,7 +184,7 @@ class OpenFiles:
             afr.release(fd)
             raise
         except BaseException:
-            afr.tasks.start(self._give_back(fd, self._answers.get(fd)))
+            afr.tasks.start(self._release_after_cancel(fd, self._answers.get(fd)))
             raise
         finally:
             self._answers.pop(fd, None)
@@ -206,7 +206,7 @@ class OpenFiles:
         if children:
             self._opened_late.setdefault(fd, set()).update(children)
 
-    async def _give_back(self, fd: Fd, answers: Answers[Any] | None) -> None:
+    async def _release_after_cancel(self, fd: Fd, answers: Answers[Any] | None) -> None:
         """Release an fd after its caller was cancelled.
 
         First wait for the replies to the open, or for the change that creates the file. It is not known which
@@ -228,12 +228,12 @@ class OpenFiles:
 
     # --- child events ------------------------------------------------------------------------------------------------
 
-    def went(self, child: int) -> None:
+    def child_down(self, child: int) -> None:
         """Mark open files as uncertain on a replica that disconnected, since it may return without them."""
         for fd in self._pinned:
             slot: OpenFd = fd.slots.get(self._afr, ANONYMOUS)
             if slot is not ANONYMOUS and not slot.flags & os.O_DIRECTORY:
-                slot.doubt({child})
+                slot.mark_unsure({child})
                 slot.were_offline |= {child}
 
     def opened_for(self, fd: Fd, access: int) -> OpenFd:
@@ -268,41 +268,41 @@ class OpenFiles:
     async def usable(self, fd: Fd, access: int) -> None:
         """Prepare for a read or write: check the access mode and reopen the fd wherever it is missing."""
         self.opened_for(fd, access)
-        await self.caught_up(fd)
+        await self.reopen_or_fail(fd)
 
-    async def caught_up(self, fd: Fd) -> None:
+    async def reopen_or_fail(self, fd: Fd) -> None:
         """Reopen the fd wherever it is missing, without an access check. Raise EBADFD if a lock was lost."""
-        await self.followed(fd)
+        await self.ensure_open(fd)
         self.refuse_lost(fd)
 
-    async def followed(self, fd: Fd) -> None:
+    async def ensure_open(self, fd: Fd) -> None:
         """Reopen the fd wherever it is missing, for a fop that is allowed even after a lock was lost."""
         afr = self._afr
         slot: OpenFd = fd.slots.get(afr, ANONYMOUS)
         if slot.missing and not slot.lost:
-            await self.follow(fd, slot)
+            await self.reopen(fd, slot)
 
-    async def follow(self, fd: Fd, slot: OpenFd, again: bool = False) -> None:
+    async def reopen(self, fd: Fd, slot: OpenFd, again: bool = False) -> None:
         """Open the fd on the online replicas that lack it.
 
         This is attempted once per membership epoch, and whenever `again` is true. If the caller is cancelled, a task of
         the graph finishes the work.
         """
         afr = self._afr
-        if slot.following is None and (again or slot.epoch != afr.replicas.epoch):
+        if slot.reopening is None and (again or slot.epoch != afr.replicas.epoch):
             slot.epoch = afr.replicas.epoch
-            slot.following = afr.tasks.start(self._reopen(fd, slot))
-        if slot.following is not None:
-            await slot.following
+            slot.reopening = afr.tasks.start(self._reopen_and_relock(fd, slot))
+        if slot.reopening is not None:
+            await slot.reopening
 
-    async def follow_all(self, gfid: Gfid) -> None:
+    async def reopen_all(self, gfid: Gfid) -> None:
         """Open a file's fds wherever they are missing, before the copies there are destroyed."""
         for fd in [fd for fd, of in self._pinned.items() if of == gfid]:
             slot: OpenFd = fd.slots.get(self._afr, ANONYMOUS)
             if slot.missing & self._afr.replicas.up and not slot.lost:
-                await self.follow(fd, slot, again=True)
+                await self.reopen(fd, slot, again=True)
 
-    async def _reopen(self, fd: Fd, slot: OpenFd) -> None:
+    async def _reopen_and_relock(self, fd: Fd, slot: OpenFd) -> None:
         """Open the fd where it is missing, and reacquire its locks there."""
         afr = self._afr
         since = list(afr.replicas.departures)
@@ -313,7 +313,7 @@ class OpenFiles:
             slot.missing -= there if slot.flags & os.O_DIRECTORY else stayed
             slot.unsure &= slot.missing
         finally:
-            slot.following = None
+            slot.reopening = None
         if fd.slots.get(afr) is not slot:  # the caller closed it meanwhile
             for node in afr.children:
                 node.release(fd)
@@ -335,7 +335,7 @@ class OpenFiles:
             if outcome.errno == errno.EBADFD:
                 outcome.child.release(fd)
                 slot.unsure -= {child}
-                self.locks.bad_on(fd, child)
+                self.locks.fd_rejected_by(fd, child)
             elif outcome.ok:
                 sure |= {child}
         wanted, loc = (wanted & afr.replicas.up) - slot.unsure, Loc(fd.gfid)

@@ -88,7 +88,7 @@ class ApplicationLocks:
         For one owner, a replica never gets a reacquisition and a new request concurrently.
         """
         self._catching_up = False
-        self._news: ReplyFuture[None] = ReplyFuture()
+        self._wakeup: ReplyFuture[None] = ReplyFuture()
         """Settled to make `_catch_up` retry before its backoff ends."""
         self._closed = False
 
@@ -100,7 +100,7 @@ class ApplicationLocks:
         Raise EAGAIN, EDEADLK and ENOLCK as a single brick would, ENOTCONN without a quorum, and EBADFD if an earlier
         lock was lost.
         """
-        await self._files.caught_up(fd)
+        await self._files.reopen_or_fail(fd)
         if command == LockCommand.GET:
             return await self._conflicting_lock(call, fd, flock)
         slot: OpenFd | None = fd.slots.get(self._afr)
@@ -114,7 +114,7 @@ class ApplicationLocks:
         with self._request(fd, owner, slot) as waiter:
             if flock.type == LockType.UNLOCK:
                 self.held.unlocked(call.client, call.lk_owner, fd.gfid, flock)
-                reply: Locked = await self._callers.give_back(call, FcntlLock(fd, flock), "")
+                reply: Locked = await self._callers.unlock(call, FcntlLock(fd, flock), "")
                 return reply
             return await self._take(call, fd, slot, command == LockCommand.WAIT, flock, waiter)
 
@@ -136,12 +136,12 @@ class ApplicationLocks:
         here = fd.slots.get(afr) is slot
         if not here or (slot is not None and slot.lost) or not afr.replicas.quorum.met(on):
             self.held.unlocked(call.client, call.lk_owner, fd.gfid, flock)
-            await self._callers.give_back(call, FcntlLock(fd, flock), "")
+            await self._callers.unlock(call, FcntlLock(fd, flock), "")
             self._files.refuse_lost(fd)
             raise fail(errno.ENOTCONN if here else errno.EBADF, fd.gfid)
         self.held.taken(call, call.lk_owner, fd, flock, on)
         if slot is not None:
-            slot.doubt(self._all_children - on)
+            slot.mark_unsure(self._all_children - on)
         return granted.reply  # type: ignore[no-any-return]
 
     async def _until_reacquired(self, owner: FileLockOwner) -> None:
@@ -151,7 +151,7 @@ class ApplicationLocks:
 
     async def _after_wait(self, fd: Fd, owner: FileLockOwner) -> None:
         """Recover the fd and its locks after a blocking wait, during which replicas may have reconnected."""
-        await self._files.caught_up(fd)
+        await self._files.reopen_or_fail(fd)
         await self._until_reacquired(owner)
 
     @contextmanager
@@ -162,10 +162,10 @@ class ApplicationLocks:
         try:
             yield waiter
         finally:
-            if waiter.giving_back is None:
+            if waiter.unlocking is None:
                 self._request_over(owner, waiter)
             else:
-                waiter.giving_back.when_settled(partial(self._request_over, owner, waiter))
+                waiter.unlocking.when_settled(partial(self._request_over, owner, waiter))
             if slot is not None and slot.missing & self._afr.replicas.up:
                 self.wake()
 
@@ -177,9 +177,9 @@ class ApplicationLocks:
     async def _until_released(self, owner: FileLockOwner) -> None:
         """Wait until this owner's cancelled requests are undone, so that their unlocks cannot release a new lock."""
         for waiter in list(self._requests.get(owner, ())):
-            if waiter.giving_back is not None:
+            if waiter.unlocking is not None:
                 over: ReplyFuture[None] = ReplyFuture()
-                waiter.giving_back.when_settled(partial(over.resolve, None))
+                waiter.unlocking.when_settled(partial(over.resolve, None))
                 await over
 
     def _in_use(self, owner: FileLockOwner) -> frozenset[int]:
@@ -214,17 +214,17 @@ class ApplicationLocks:
     def _all_children(self) -> frozenset[int]:
         return frozenset(range(len(self._afr.children)))
 
-    def went(self, child: int) -> None:
+    def child_down(self, child: int) -> None:
         """Record that a replica disconnected and dropped all its locks."""
         for slot in self._users.values():
-            slot.doubt({child})
+            slot.mark_unsure({child})
         for lock in self.held:
             self._dropped_by(lock, child)
 
     def changed(self, child: int) -> None:
         """Recheck the locks on a child that is a cluster, below which a brick may have disconnected or returned."""
         for slot in self._users.values():
-            slot.doubt({child})
+            slot.mark_unsure({child})
         self.wake()
 
     def failed_on(self, fd: Fd, children: frozenset[int]) -> None:
@@ -236,7 +236,7 @@ class ApplicationLocks:
         """
         slot = self._users.get(fd)
         if slot is not None:
-            slot.doubt(children)
+            slot.mark_unsure(children)
             self.wake()
             self._files.refuse_lost(fd)
         if any(self._may_be_lost(lock.on - self._afr.fencing.fenced) for lock in self.held.through(fd)):
@@ -247,7 +247,7 @@ class ApplicationLocks:
                 )
             )
 
-    def bad_on(self, fd: Fd, child: int) -> None:
+    def fd_rejected_by(self, fd: Fd, child: int) -> None:
         """Record that a child reports the fd as invalid. If it is a cluster, one of its bricks may have reconnected."""
         for lock in self.held.through(fd):
             self._dropped_by(lock, child)
@@ -277,14 +277,14 @@ class ApplicationLocks:
 
     async def _unlock(self, lock: FdLock, children: Collection[int]) -> None:
         afr, unlocks = self._afr, Answers[Any]()
-        afr.fencing.give(unlocks, children, FcntlLock(lock.fd, lock.flock), lock.call, "")
+        afr.fencing.unlock(unlocks, children, FcntlLock(lock.fd, lock.flock), lock.call, "")
         await afr.fencing.gather(unlocks, frozenset(afr.replicas.up))
 
     # --- lock recovery -------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
         """Start reacquiring locks on replicas that have returned or lack a lock that others hold."""
-        self._news.resolve(None)
+        self._wakeup.resolve(None)
         if self._fds_to_recover() and not self._catching_up and not self._closed:
             self._catching_up = True
             self._afr.tasks.start_daemon(self._catch_up())
@@ -304,20 +304,20 @@ class ApplicationLocks:
         pause = RETRY_SECONDS
         try:
             while behind := self._fds_to_recover():
-                self._news = ReplyFuture()
+                self._wakeup = ReplyFuture()
                 for first in range(0, len(behind), RECOVERY_BATCH):
                     for done in [self._start_reopen(fd) for fd in behind[first : first + RECOVERY_BATCH]]:
                         await done
                 if self._fds_to_recover():
                     self._on_recovery()
-                    heard = await self._afr.seams.clock.within(pause, self._news)
-                    pause = RETRY_SECONDS if heard else min(2 * pause, RETRY_SECONDS_MAX)
+                    woken = await self._afr.seams.clock.within(pause, self._wakeup)
+                    pause = RETRY_SECONDS if woken else min(2 * pause, RETRY_SECONDS_MAX)
             self._on_recovery()
         finally:
             self._catching_up = False
 
     def _start_reopen(self, fd: Fd) -> Awaitable[None]:
-        return self._afr.tasks.start(self._files.follow(fd, self._users[fd], again=True))
+        return self._afr.tasks.start(self._files.reopen(fd, self._users[fd], again=True))
 
     async def reacquire(self, fd: Fd, children: frozenset[int]) -> frozenset[int]:
         """Reacquire an fd's locks on those of `children` that lack them. Return the ones that now hold them all."""

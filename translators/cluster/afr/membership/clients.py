@@ -144,7 +144,7 @@ class DegradedLocks:
             locked = self._locked.get(server, NO_REPLICAS)
             kept = locked & unused if server in self._servers else NO_REPLICAS
             for replica in sorted(locked - kept):
-                SHARED.give(Answers(), [afr.children[server]], self._own_call(), _domain(afr, replica))
+                SHARED.unlock(Answers(), [afr.children[server]], self._own_call(), _domain(afr, replica))
             for replica in sorted(unused - kept):
                 SHARED.take(Answers(), [afr.children[server]], self._own_call(), _domain(afr, replica), wait=False)
             self._locked[server] = unused

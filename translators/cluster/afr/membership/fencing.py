@@ -304,7 +304,7 @@ class Fencing:
     def _unlock(self, child: int, fence: Fence, unlock: Unlock) -> None:
         lock, call, domain = unlock
         answers: Answers[Any] = Answers()
-        lock.give(answers, (self._replicas.children[child],), call, domain)
+        lock.unlock(answers, (self._replicas.children[child],), call, domain)
 
         def answered() -> None:
             answers.missing()
@@ -339,13 +339,13 @@ class Fencing:
         for gfid in [gfid for gfid, good in self._fenced_good.items() if child in good]:
             del self._fenced_good[gfid]
 
-    def give(self, answers: Answers[Any], children: Collection[int], lock: Lock, call: Call, domain: str) -> None:
+    def unlock(self, answers: Answers[Any], children: Collection[int], lock: Lock, call: Call, domain: str) -> None:
         """Send an unlock. For a fenced replica it is deferred until all its replies have arrived."""
         if self.fences:
             for child in children:
                 if child in self.fences:
                     self.fences[child].unlocks.append(Unlock(lock, call, domain))
-        lock.give(answers, self.unfenced(children), call, domain)
+        lock.unlock(answers, self.unfenced(children), call, domain)
 
     def unfenced(self, children: Collection[int]) -> Sequence[Translator]:
         """Return the translators of those `children` that are not fenced, in order."""

@@ -567,7 +567,7 @@ async def watch(afr: ReplicaSet) -> None:
         await afr.seams.clock.sleep(POLL_SECONDS)
         behind = afr.outdated.being_healed()
         # The counters of a change in flight may not be on disk yet.
-        if not afr.replicas.under_way and not afr.eager_locks.any_open and await nothing_is_pending(afr):
+        if not afr.replicas.in_flight and not afr.eager_locks.any_open and await nothing_is_pending(afr):
             afr.outdated.healed(behind, HealReport())
             with suppress(OSError):
                 await afr.resync_markers.clear_outdated()

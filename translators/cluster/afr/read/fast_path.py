@@ -190,10 +190,10 @@ def fast_lookup(
     if afr.transactions.own_dirty_counts(gfid, moment) or afr.fencing.readable(gfid, good) != good:
         return None
     chosen = afr.choice.of(good, gfid)
-    answer = outcomes[chosen].reply
-    replicas.inodes[gfid].cache_all_good(epoch, moment, good, version_of(chosen, answer.iatt))
-    xdata = afr.suspects.shown(answer.xdata) if gfid == ROOT_GFID else answer.xdata
-    return LookedUp(answer.iatt, answer.postparent, without_own(replicas.keys, xdata))
+    reply = outcomes[chosen].reply
+    replicas.inodes[gfid].cache_all_good(epoch, moment, good, version_of(chosen, reply.iatt))
+    xdata = afr.suspects.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
+    return LookedUp(reply.iatt, reply.postparent, without_own(replicas.keys, xdata))
 
 
 def _unanimous_object(afr: ReplicaSet, outcomes: Mapping[int, Outcome[LookedUp]]) -> Iatt | None:
@@ -201,7 +201,7 @@ def _unanimous_object(afr: ReplicaSet, outcomes: Mapping[int, Outcome[LookedUp]]
     first: Iatt | None = None
     for outcome in outcomes.values():
         reply = outcome.value
-        if reply is None or (reply.xdata and _marked(afr.replicas.keys, reply.xdata)):
+        if reply is None or (reply.xdata and _has_counters(afr.replicas.keys, reply.xdata)):
             return None
         if first is None:
             first = reply.iatt
@@ -221,6 +221,6 @@ def fast_enoent(outcomes: Mapping[int, Outcome[LookedUp]], voters: Collection[in
     return outcomes[min(voters)].error if outcomes.keys() == voters else None
 
 
-def _marked(keys: Keys, xdata: Xdata) -> bool:
+def _has_counters(keys: Keys, xdata: Xdata) -> bool:
     """Return whether a copy has any nonzero changelog counter."""
     return not ZERO_COUNTERS.issuperset(map(xdata.get, keys.asked))

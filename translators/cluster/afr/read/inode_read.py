@@ -210,8 +210,8 @@ async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Tra
         return await _read_strictly(afr, call, target, ask)
     good = afr.replicas.known_readable(target.gfid) or await _inspect_for_read(afr, call, target)
     first = afr.read_child(good, target.gfid)
-    under_way = afr.choice.under_way
-    under_way[first] += 1
+    in_flight = afr.choice.in_flight
+    in_flight[first] += 1
     try:
         if afr.laggard_timeout:
             return await afr.fencing.ask_one(first, ask, good - {first})
@@ -223,7 +223,7 @@ async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Tra
             afr.repairs.compare_soon(target.gfid)
         last = error
     finally:
-        under_way[first] -= 1
+        in_flight[first] -= 1
     others = await readable_for(afr, call, target, fresh=True) - {first}
     return await _read_with_failover(afr, sorted(others), ask, last)
 

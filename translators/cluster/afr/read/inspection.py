@@ -75,8 +75,8 @@ async def _remembered(
     return None
 
 
-def _is_newest(afr: ReplicaSet, away: Remembered, copies: Mapping[int, Copy]) -> bool:
-    return all(away.is_newer_than(afr.replicas.keys.pending[child], copy.iatt) for child, copy in copies.items())
+def _is_newest(afr: ReplicaSet, remembered: Remembered, copies: Mapping[int, Copy]) -> bool:
+    return all(remembered.is_newer_than(afr.replicas.keys.pending[child], copy.iatt) for child, copy in copies.items())
 
 
 # --- open files that were unlinked while a replica was offline --------------------------------------------------------
@@ -122,15 +122,19 @@ INSPECTIONS_MAX = 8
 
 
 async def look(
-    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None = None, way: PathHint = ()
+    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None = None, path_hint: PathHint = ()
 ) -> dict[int, Outcome[LookedUp]]:
     """Look an object up on every online child, with its changelog counters. Return the outcomes by child index.
 
-    With the ancestor chain `way`, ESTALE may also mean that the chain does not lead to the object on that child.
+    With the ancestor chain `path_hint`, ESTALE may also mean that the chain does not lead to the object on that child.
     """
     counters, children = afr.replicas.keys.asked, afr.replicas.children_up()
     asking = call.with_xdata({**asked, **counters} if asked else counters)
-    answers = call_each(children, lookup_path, asking, way) if way else wind(children, Translator.lookup, asking, loc)
+    answers = (
+        call_each(children, lookup_path, asking, path_hint)
+        if path_hint
+        else wind(children, Translator.lookup, asking, loc)
+    )
     if afr.laggard_timeout:
         good = afr.replicas.known_readable(loc.gfid) or frozenset(afr.replicas.up)
         outcomes = await afr.fencing.gather(answers, good)
@@ -180,8 +184,8 @@ def placing_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[i
     """
     found, without_bytes = moved_copies(keys, outcomes), file_arbiters(copies_of(keys, outcomes))
     holding = {child: copy for child, copy in found.items() if child not in without_bytes}
-    everyone_told = sum(each.ok or each.errno in ABSENT for each in outcomes.values()) == len(keys.pending)
-    return holding if holding or everyone_told else found
+    all_replied = sum(each.ok or each.errno in ABSENT for each in outcomes.values()) == len(keys.pending)
+    return holding if holding or all_replied else found
 
 
 async def stale_links(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy]) -> frozenset[int]:
@@ -210,18 +214,22 @@ async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool =
 def partial_copy_error(afr: ReplicaSet, incomplete: Collection[int]) -> OSError:
     """Return the error for a file with no complete copy online. It names the replica to bring back."""
     replicas = afr.replicas
-    away = [name for copy, name in enumerate(replicas.names) if copy not in replicas.up and copy not in incomplete]
+    offline = [name for copy, name in enumerate(replicas.names) if copy not in replicas.up and copy not in incomplete]
     here = " and ".join(map(replicas.name_of, sorted(incomplete)))
-    why = f"the copy on {here} is partial" + (f"; bring {' or '.join(away)} online for the whole file" if away else "")
+    why = f"the copy on {here} is partial" + (
+        f"; bring {' or '.join(offline)} online for the whole file" if offline else ""
+    )
     return ReplicasDiffer(f"{afr.name}: {why}", why)
 
 
 def reject_if_data_offline(afr: ReplicaSet, gfid: Gfid, file_arbiters: Collection[int]) -> None:
     """Raise ENOTCONN if an offline replica may have the file's data. The others hold none, or stale data."""
     replicas = afr.replicas
-    away = [name for copy, name in enumerate(replicas.names) if copy not in replicas.up and copy not in file_arbiters]
-    if away:
-        where = " or ".join(away)
+    offline = [
+        name for copy, name in enumerate(replicas.names) if copy not in replicas.up and copy not in file_arbiters
+    ]
+    if offline:
+        where = " or ".join(offline)
         raise fail(errno.ENOTCONN, f"{afr.name}: the data of {gfid.text} is only on {where}, which is offline")
 
 

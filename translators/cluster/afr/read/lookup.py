@@ -232,7 +232,7 @@ async def _still_lacks_gfid(afr: ReplicaSet, loc: Loc, child: int) -> bool:
 # If another client replaces the entry while a lookup is in flight, one replica returns the old object and another the
 # new one. Neither is wrong, so the lookup is repeated while no client can change the name.
 
-LOOKS_MAX = 16
+LOCK_ATTEMPTS_MAX = 16
 """Maximum number of attempts while other clients hold the lock. Readers do not block on it: its holder may hang."""
 
 
@@ -258,7 +258,7 @@ async def _locked_lookup(
     holders = sorted(child for child, outcome in directory.items() if outcome.ok)  # the others cannot lock a name in it
     own, lock = Call(lk_owner=afr.replicas.new_lock_owner()), EntryLock(Loc(loc.parent), loc.name, LockType.READ)
     with afr.transactions.released((loc.parent,)):
-        for _ in range(LOOKS_MAX):
+        for _ in range(LOCK_ATTEMPTS_MAX):
             outcomes = await look(afr, call, loc, asked)
             if not disagree(_votes(outcomes, voters)):
                 break
@@ -327,7 +327,7 @@ async def _was_moved_out_of_band(
     if iatt.size > QUICK_BYTES_MAX and iatt.is_file and iatt.nlink == 1:
         outcomes, _ = await _locked_lookup(afr, afr.replicas.own_call(), loc, None, outcomes)
         if disagree(outcomes):  # otherwise a client has moved it
-            afr.replicas.parted.add(gfid)
+            afr.replicas.awaiting_split.add(gfid)
         return False
     return True
 
@@ -415,7 +415,7 @@ async def object_at(afr: ReplicaSet, call: Call, target: T) -> T:
 
 
 async def lookup(
-    afr: ReplicaSet, call: Call, loc: Loc, settled: bool = False, way: PathHint = (), restarts: int = RESTARTS_MAX
+    afr: ReplicaSet, call: Call, loc: Loc, settled: bool = False, path_hint: PathHint = (), restarts: int = RESTARTS_MAX
 ) -> LookedUp:
     """Look an object up.
 
@@ -434,7 +434,7 @@ async def lookup(
 
     With `settled`, the heals are skipped because they have already been done. Internal calls never trigger them.
 
-    `way` is the ancestor chain of the object. ESTALE is raised unless it leads there on every replica.
+    `path_hint` is the ancestor chain of the object. ESTALE is raised unless it leads there on every replica.
     """
     settled = settled or call.internal
     voters = await _voters(afr, call, loc)
@@ -442,24 +442,24 @@ async def lookup(
         await afr.repairs.settle_in_doubt((loc.parent,), waits=False)
     epoch, moment = afr.replicas.epoch, afr.replicas.moment
     asked = _xdata_for_replicas(afr, call, loc)
-    outcomes = await look(afr, call, loc, asked, way)
-    answer = fast_lookup(afr, loc, epoch, moment, outcomes, voters)
-    if answer is not None:
-        return _merged(afr, answer, outcomes, voters) if asked else answer
+    outcomes = await look(afr, call, loc, asked, path_hint)
+    reply = fast_lookup(afr, loc, epoch, moment, outcomes, voters)
+    if reply is not None:
+        return _merged(afr, reply, outcomes, voters) if asked else reply
     if (absence := fast_enoent(outcomes, voters)) is not None:
         raise absence
     replies = Replies(epoch, moment, outcomes)
-    if not settled and not way:
+    if not settled and not path_hint:
         replies = await _restore_moved_parent(afr, call, loc, asked, replies)
-    replies = await _ask_again(afr, call, loc, asked, replies, voters, bool(way))
+    replies = await _repeat_lookup(afr, call, loc, asked, replies, voters, bool(path_hint))
     if not settled and await _settle_interrupted(afr, call, loc, replies):
-        return await lookup(afr, call, loc, settled=True, way=way)
+        return await lookup(afr, call, loc, settled=True, path_hint=path_hint)
     try:
         holders = await _holders(afr, call, loc, replies.outcomes, voters, settled)
-    except Overtaken:
+    except OutdatedReplies:
         if not restarts:
             raise ReplicasDiffer(f"{afr.name}: {loc.name!r} keeps changing") from None
-        return await lookup(afr, call, loc, settled, way, restarts - 1)
+        return await lookup(afr, call, loc, settled, path_hint, restarts - 1)
     if holders is None:
         return await lookup(afr, call, loc, settled=True)
     return await _reply(afr, call, loc, asked, replies, holders, settled)
@@ -535,7 +535,7 @@ async def _has_unknown_outcome(afr: ReplicaSet, gfid: Gfid, kinds: Collection[Ki
     return any(copy.record.dirty[kind] for copy in found.good.values() for kind in kinds)
 
 
-class Overtaken(Exception):
+class OutdatedReplies(Exception):
     """The replies to a lookup are out of date."""
 
 
@@ -630,13 +630,13 @@ def _agreed_holders(
 
 
 async def _confirm(afr: ReplicaSet, call: Call, loc: Loc, versions: Mapping[int, Iatt]) -> None:
-    """Raise `Overtaken` if a replica no longer has the object that looks as if it was added out of band.
+    """Raise `OutdatedReplies` if a replica no longer has the object that looks as if it was added out of band.
 
     A removed object looks like that if a heal deleted it, and then its journal entry, after the replica had replied.
     """
     outcomes = await look(afr, call, loc)
     if any(child in outcomes and outcomes[child].errno in ABSENT for child in versions):
-        raise Overtaken
+        raise OutdatedReplies
 
 
 async def _select(
@@ -652,7 +652,7 @@ async def _select(
         return None
     except OSError as error:
         if error.errno in ABSENT or not directory.members <= afr.replicas.up:
-            raise Overtaken from error
+            raise OutdatedReplies from error
         if error.errno not in (errno.ENOTCONN, *DAMAGED) or directory.members <= directory.sources:
             raise
     # A stale replica may be damaged, or a cluster that has lost a child. The sources decide, as if it were offline.
@@ -717,7 +717,7 @@ class Replies:
     """True if good replicas disagreed about the name even under the entry lock."""
 
 
-async def _ask_again(
+async def _repeat_lookup(
     afr: ReplicaSet,
     call: Call,
     loc: Loc,
@@ -765,7 +765,7 @@ async def _quorum_reply(
     if not known:
         return None
     child = afr.read_child(known, gfid)
-    return attrs.evolve(_answer(afr, outcomes, {child}, gfid), iatt=certain[child])
+    return attrs.evolve(_read_child_reply(afr, outcomes, {child}, gfid), iatt=certain[child])
 
 
 def _best_reply(
@@ -784,7 +784,7 @@ def _best_reply(
         # An empty or stale file would be taken for the right one.
         reject_if_data_offline(afr, gfid, inspection.file_arbiters)
     good = inspection.readable or readable(inspection.copies, [Kind.METADATA]) & found
-    reply = _answer(afr, outcomes, good & found or good or (found - inspection.file_arbiters) or found, gfid)
+    reply = _read_child_reply(afr, outcomes, good & found or good or (found - inspection.file_arbiters) or found, gfid)
     if not good:  # no copy has good metadata either, so the highest counters of any copy are the safe choice
         merged = highest(outcomes[child].reply.xdata for child in inspection.copies)
         reply.xdata = without_own(afr.replicas.keys, {**(reply.xdata or {}), **merged})
@@ -818,7 +818,7 @@ def _absent(afr: ReplicaSet, outcomes: Lookups, voters: Collection[int]) -> OSEr
     return combined_error(list(votes.values()))
 
 
-def _answer(afr: ReplicaSet, outcomes: Lookups, good: Collection[int], gfid: Gfid) -> LookedUp:
+def _read_child_reply(afr: ReplicaSet, outcomes: Lookups, good: Collection[int], gfid: Gfid) -> LookedUp:
     """Return the read replica's reply, without this afr's own keys."""
     reply = outcomes[afr.read_child(good, gfid)].reply
     xdata = afr.suspects.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
@@ -829,7 +829,7 @@ def _answer(afr: ReplicaSet, outcomes: Lookups, good: Collection[int], gfid: Gfi
 # A whole path is resolved with one call to each replica.
 
 
-async def hinted_lookup(afr: ReplicaSet, call: Call, way: PathHint) -> LookedUp:
+async def hinted_lookup(afr: ReplicaSet, call: Call, path_hint: PathHint) -> LookedUp:
     """Look up a `HintedLoc`.
 
     In a component-by-component lookup, only the good copies of each directory decide its entries. So every online
@@ -837,7 +837,7 @@ async def hinted_lookup(afr: ReplicaSet, call: Call, way: PathHint) -> LookedUp:
     that has missed a move would lead to the old location.
     """
     known_readable, up = afr.replicas.known_readable, afr.replicas.up
-    for place in way:
+    for place in path_hint:
         if afr.strict_reads or known_readable(place.parent) != up:
-            return await lookup_components(afr, call, way)
-    return await lookup(afr, call, way[-1], way=way)
+            return await lookup_components(afr, call, path_hint)
+    return await lookup(afr, call, path_hint[-1], path_hint=path_hint)

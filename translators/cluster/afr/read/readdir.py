@@ -72,9 +72,9 @@ class JoinedListing:
     afr: ReplicaSet
     first: int
     """The child on which the pass started."""
-    learns: bool = True
+    has_unknown_objects: bool = True
     """True if the last page had objects whose good copies were not known. The next may have more."""
-    has_marks: bool = False
+    may_be_blamed: bool = False
     """True if a replica was blamed for something when last asked."""
     _seen: set[bytes] = field(factory=set)
     """The names that the first replica has listed."""
@@ -86,7 +86,7 @@ class JoinedListing:
     """The keys of `_returned`, once pages are served from it because the first replica cannot supply them all."""
     _asked: dict[int, ReplyFuture[list[Entry]]] = field(factory=dict)
     """The listings requested from other replicas while the first is still being listed."""
-    _so_far: dict[int, list[Entry]] = field(factory=dict)
+    _partial_listings: dict[int, list[Entry]] = field(factory=dict)
     """Their entries so far. A distributed volume with an offline brick lists the other bricks and then fails."""
     _journal: Journal | None = None
     """The directory's journal, once it has been read."""
@@ -253,8 +253,10 @@ class JoinedListing:
         afr = self.afr
         for child in sorted(afr.replicas.up - {self.first} - self._asked.keys()):
             if self._is_listing_trusted(child):
-                self._so_far[child] = []
-                names = entries_of(afr.children[child], afr.replicas.own_call(), gfid, into=self._so_far[child])
+                self._partial_listings[child] = []
+                names = entries_of(
+                    afr.children[child], afr.replicas.own_call(), gfid, into=self._partial_listings[child]
+                )
                 self._asked[child] = afr.tasks.start(names)
 
     async def _names_of_others(self, call: Call, gfid: Gfid) -> list[tuple[bytes, int]]:
@@ -263,14 +265,14 @@ class JoinedListing:
         self.ask_others(gfid)
         found: dict[bytes, tuple[int, Entry]] = {}
         differ: dict[int, bytes] = {}
-        for child, coming in self._asked.items():
+        for child, listing in self._asked.items():
             try:
-                entries = {entry.name: entry for entry in await coming}
+                entries = {entry.name: entry for entry in await listing}
                 lacking = self._seen - entries.keys()
             except OSError:  # its other entries are listed next time, if it replies then
                 if afr.strict_reads and afr.replicas.inodes[gfid].split:
                     raise
-                listed = self._so_far[child] if child in afr.choice.shared & afr.replicas.up else ()
+                listed = self._partial_listings[child] if child in afr.choice.shared & afr.replicas.up else ()
                 entries, lacking = {entry.name: entry for entry in listed}, set()
             if lacking and child in afr.replicas.last_readable(gfid):  # a blamed replica is already pending
                 differ[self.first] = min(lacking)
@@ -332,9 +334,9 @@ async def compare_listed(
     """
     afr, first = listing.afr, listing.first
     replicas = afr.replicas
-    listing.has_marks = True
+    listing.may_be_blamed = True
     unknown = {each.name: each.gfid for each in entries if each.gfid and not replicas.known_readable(each.gfid)}
-    listing.learns = bool(unknown)
+    listing.has_unknown_objects = bool(unknown)
     if not (unknown or afr.is_alone) or not entries:
         return
     epoch, moment, up = replicas.epoch, replicas.moment, frozenset(replicas.up)
@@ -369,7 +371,7 @@ async def _compare_page(
     """Return the matching entries of another child's page. The `entries` that it contradicts lose their attributes."""
     listed = {(other.name, other.gfid) for other in other_page}
     unlisted = [each for each in entries if (each.name, each.gfid) not in listed and each.iatt is not None]
-    await _doubt_moved(afr, afr.children[child], parent, unlisted)
+    await _drop_attributes_of_moved(afr, afr.children[child], parent, unlisted)
     by_name = {entry.name: entry for entry in entries}
     matching = []
     for other in other_page:
@@ -383,7 +385,7 @@ async def _compare_page(
     return matching
 
 
-async def _doubt_moved(afr: ReplicaSet, child: Translator, parent: Gfid, entries: Sequence[Entry]) -> None:
+async def _drop_attributes_of_moved(afr: ReplicaSet, child: Translator, parent: Gfid, entries: Sequence[Entry]) -> None:
     """Check the entries that the child did not list, though it may in another page.
 
     Two kinds lose their attributes:

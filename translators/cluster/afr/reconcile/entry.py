@@ -30,7 +30,7 @@ from volgraph.translators.common.missed_changes import LACKED, NOTHING, UNKNOWN,
 
 from ..changelog import NO_REPLICAS, Journal, Kind
 from ..listing import PARKED_PREFIX, parked_name
-from ..quorum import Copy, Quorum, conflict, standing
+from ..quorum import Copy, Quorum, conflict, vote_on_name
 from .policy import Undecided
 
 T = TypeVar("T")
@@ -814,7 +814,7 @@ def _seems_removed(entry: DirEntry, child: int) -> Judging[bool]:
 
 
 def _vote(entry: DirEntry, good: Objects) -> Judging[Objects]:
-    """Return the copies that keep the name after an in-doubt change (see `standing`).
+    """Return the copies that keep the name after an in-doubt change (see `vote_on_name`).
 
     Either result is allowed, since no caller was told that the change succeeded. But no object may be lost, and a moved
     one must end up in only one location. A copy that is known to be misplaced in another directory has no vote.
@@ -826,7 +826,7 @@ def _vote(entry: DirEntry, good: Objects) -> Judging[Objects]:
             place = directory.heal.misplaced.get((child, gfid))
             if place is None or place.parent == directory.gfid:
                 copies[gfid][child] = copy
-    winner, holders = standing(good, copies, directory.sources, directory.quorum.majority, directory.dirty)
+    winner, holders = vote_on_name(good, copies, directory.sources, directory.quorum.majority, directory.dirty)
     return {} if winner is None else {child: good[child] for child in sorted(holders)}
 
 

@@ -96,7 +96,7 @@ async def states_of(healing: HealContext) -> Mapping[int, BaselineState]:
         return {}
 
 
-async def remember(healing: HealContext, states: Mapping[int, BaselineState], checksum: bytes) -> None:
+async def store_baseline(healing: HealContext, states: Mapping[int, BaselineState], checksum: bytes) -> None:
     """Store a baseline with this checksum on every brick.
 
     `states` must have been read before the contents were: a brick refuses if its copy has changed since.
@@ -336,7 +336,7 @@ async def _record_verdict(healing: HealContext, iatts: Mapping[int, Iatt], right
         await _blame(healing, right, iatts.keys() - right, ours(healing.gfid))
     else:
         await mark_conflict(healing)
-    healing.afr.replicas.ask_again(healing.gfid)
+    healing.afr.replicas.invalidate(healing.gfid)
 
 
 def _may_extend(healing: HealContext, iatts: Mapping[int, Iatt], longest: Collection[int]) -> bool:
@@ -395,7 +395,7 @@ async def _pieces_seem_alike(healing: HealContext) -> bool:
         whole.update(sums[min(sums)] * blocks)
         offset += blocks * BLOCK_BYTES
     if len(_groups_of_equals(healing)) < 2 and await _was_read_to_the_end(healing, states, size):
-        await remember(healing, states, whole.digest())
+        await store_baseline(healing, states, whole.digest())
     return True
 
 

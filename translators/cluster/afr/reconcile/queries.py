@@ -15,7 +15,7 @@ from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY, PATH_KEY
 from ..changelog import Kind
 from ..journal import holds_pre_image, keeps_journal, merged_journal, pre_images_at, was_removed
 from ..listing import list_all
-from ..quorum import Copy, direction, taking_part, witnessed
+from ..quorum import Copy, direction, with_entry_pre_op, witnessed
 from ..read.inspection import ABSENT, inspect, lookup_move_counters, placing_copies
 from ..replica_set import ReplicaSet
 from ..replicas import Inspection
@@ -46,7 +46,7 @@ def directory_state(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], mem
         afr.replicas.quorum,
         in_doubt=not blame.split and any(unknown_outcomes[child] for child in sources),
         must_not_merge=afr.strict_reads and blame.split and len(members) < len(afr.children),
-        dirty=taking_part(copies),
+        dirty=with_entry_pre_op(copies),
         lacking=members - copies.keys(),
         resyncing=resyncing,
         suspects=frozenset(afr.suspects.children) - sources,

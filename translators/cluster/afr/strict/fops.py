@@ -48,7 +48,7 @@ from ..locks.open_fds import CREATION_FLAGS, NOT_FOR_CHILDREN, Missing, not_open
 from ..quorum import combined_error, with_agreed_drift
 from ..read.inspection import ABSENT
 from ..scan import INDEX_AT, INDICES
-from ..txn.inode_write import dated
+from ..txn.inode_write import with_current_time
 from .holds import Hold
 from .reads import LOOKUPS_MAX
 from .transaction import Transaction
@@ -88,7 +88,7 @@ class StrictFops:
     async def _object(self, call: Call, target: T) -> T:
         """Resolve a location that has only a name, and check that an fd has kept its locks."""
         if isinstance(target, Fd):
-            await self._afr.files.caught_up(target)
+            await self._afr.files.reopen_or_fail(target)
             return target
         if target.gfid != NULL_GFID:
             return Loc(target.gfid)
@@ -184,7 +184,7 @@ class StrictFops:
     async def flush(self, call: Call, fd: Fd) -> Acknowledged:
         """Release the caller's locks and this client's hold. Every write was committed before it was acknowledged."""
         afr = self._afr
-        await afr.files.followed(fd)
+        await afr.files.ensure_open(fd)
         self._holds.close_soon(fd.gfid)
         afr.application_locks.flushed(call, fd)
         outcomes = await afr.fencing.fan_out(Translator.flush, call, fd)
@@ -200,7 +200,7 @@ class StrictFops:
         """Settle an object, and open the caller's fd on copies that a recovery has created since."""
         hold = await self._recovery.settle(transaction, target.gfid, by_name=isinstance(target, Loc))
         if isinstance(target, Fd) and (slot := target.slots.get(self._afr)) is not None and slot.missing & hold.members:
-            await self._afr.files.follow(target, slot, again=True)
+            await self._afr.files.reopen(target, slot, again=True)
             self._afr.files.refuse_lost(target)
         return hold
 
@@ -225,7 +225,7 @@ class StrictFops:
 
     async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Written:
         appends = (flags | self._afr.files.opened_for(fd, os.O_WRONLY).flags) & os.O_APPEND
-        await self._afr.files.caught_up(fd)
+        await self._afr.files.reopen_or_fail(fd)
 
         async def operation(transaction: Transaction) -> Written:
             hold, start = await self._hold_for(transaction, fd), offset
@@ -254,7 +254,7 @@ class StrictFops:
 
     async def _setattr(self, fop: str, call: Call, target: T, new: NewAttributes) -> Changed:
         there = await self._object(call, target)
-        reply: Changed = await self._change(fop, call, there, dated(self._afr, new))
+        reply: Changed = await self._change(fop, call, there, with_current_time(self._afr, new))
         if (new.mode or 0) & S_ISVTX:  # `Names` reads this bit from the hold
             self._holds.expire(there.gfid)
         reply.post = reply.post and await self._reader.with_links(reply.post)

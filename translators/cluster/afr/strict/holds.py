@@ -212,7 +212,7 @@ class Hold:
             self.live.remove(replica)
             self.members.discard(replica)
             self.seen.pop(replica, None)
-            self.afr.replicas.ask_again(self.gfid)
+            self.afr.replicas.invalidate(self.gfid)
             if error is not None:
                 self.errors[replica] = error
                 self.afr.healer.wake_later()
@@ -227,7 +227,7 @@ class Hold:
         if (seen := self.seen.get(replica)) is not None:
             seen.copy, seen.withdraw = seen.copy._replace(dirty=True), 0
             self.members.discard(replica)
-            self.afr.replicas.ask_again(self.gfid)
+            self.afr.replicas.invalidate(self.gfid)
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
@@ -295,7 +295,7 @@ class Hold:
                 self.drop(replica, error)
         self.members = set(rules.current(self.copies))
         if self.members != self.live:  # another client may have left out a copy that this one still reads
-            self.afr.replicas.ask_again(self.gfid)
+            self.afr.replicas.invalidate(self.gfid)
         if self.settled:
             self.size = self.seen[min(self.members)].iatt.size
 
@@ -388,7 +388,7 @@ class Hold:
             for replica in self.members:
                 seen = self.seen[replica]
                 seen.copy, seen.withdraw = Copy(stamp), unpacked(seen.xdata.get(DIRTY_KEY))[Kind.DATA]
-            self.afr.replicas.ask_again(self.gfid)
+            self.afr.replicas.invalidate(self.gfid)
         await self.commit()
 
     def require_quorum(self, replicas: Collection[int]) -> None:

@@ -131,7 +131,7 @@ class Names:
             for replica, made in created.items():
                 new.adopt(replica, made.iatt, xattrs, CopyState())
             new.members, new.size = new.live.intersection(created), None
-            self._afr.replicas.ask_again(new.gfid)
+            self._afr.replicas.invalidate(new.gfid)
         return outcomes
 
     async def link(self, call: Call, old: Loc, new: Loc) -> Made:
@@ -154,7 +154,7 @@ class Names:
                     raise
         outcomes = outcomes or await self._link_by_count(old.gfid, new.parent, args)
         made: Made = self._reply(outcomes, old.gfid)
-        self._afr.replicas.ask_again(old.gfid)
+        self._afr.replicas.invalidate(old.gfid)
         self._recovery.hints[old.gfid].links = None
         return made
 
@@ -296,7 +296,7 @@ class Names:
         xdata.pop(STILL_LINKED_KEY, None)
         if isinstance(victim := xdata.pop(STRICT_KEY, None), bytes):
             self._holds.expire(Gfid(victim))
-            self._afr.replicas.ask_again(Gfid(victim))
+            self._afr.replicas.invalidate(Gfid(victim))
             self._recovery.hints[Gfid(victim)].links = None
             self._sweeper.schedule()
         if LINK_COUNT_KEY in xdata:

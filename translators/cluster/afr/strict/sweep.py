@@ -180,7 +180,7 @@ class Sweeper:
 
         if absent := afr.replicas.up - entries.keys():  # its removal there may have been a mistaken `rm`
             await ask_each(afr, absent, lambda each: set_aside(call, gfid, afr.children[each]))
-        await afr.files.follow_all(gfid)
+        await afr.files.reopen_all(gfid)
         log.debug("%s: destroying %s: no replica has a name for it", afr.name, gfid.text)
         for replica, outcome in (await ask_each(afr, entries, destroy)).items():
             if outcome.errno == errno.ENOTEMPTY:

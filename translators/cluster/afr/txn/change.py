@@ -28,7 +28,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.xdata import PRE_IMAGE_KEY
-from volgraph.translators.common.missed_changes import NOTHING, PreImage, Standing, ours
+from volgraph.translators.common.missed_changes import NOTHING, PreImage, PreImageXdata, ours
 
 from ..changelog import CONTENTS, Kind, Update
 from ..quorum import contents_of, fail_gfid_mismatches, fail_short_writes, judge, unanimous
@@ -89,7 +89,7 @@ class Change(Generic[R]):
         self.done_on, self._reply = self.done_on & copies, None
 
     @property
-    def behind(self) -> frozenset[int]:
+    def stale_replicas(self) -> frozenset[int]:
         """The stale replicas, which get the change only after a good replica has applied it."""
         return self.transaction.participants.stale_entries
 
@@ -121,8 +121,8 @@ class Change(Generic[R]):
         participants = transaction.participants
         self.epoch = transaction.afr.replicas.epoch
         live, every = participants.live, transaction.afr.children
-        if participants.file_arbiters or self.behind:
-            live = live - participants.file_arbiters - self.behind
+        if participants.file_arbiters or self.stale_replicas:
+            live = live - participants.file_arbiters - self.stale_replicas
         nodes = every if len(live) == len(every) else [every[child] for child in sorted(live)]
         answers = self._answers = wind(nodes, self.fop, transaction.owned(self.call, self.asks), *self.args)
         return answers.flawless and self._done_everywhere(answers.outcomes)
@@ -141,17 +141,17 @@ class Change(Generic[R]):
             outcomes = yield Phase("op", lambda: answers, before=transaction.participants.live_arbiters)
             if self._done_everywhere([*outcomes.values()]):
                 return
-        if behind := self.behind & transaction.participants.live:
-            outcomes |= yield from self.apply_to_stale(outcomes, sorted(behind))
+        if stale_replicas := self.stale_replicas & transaction.participants.live:
+            outcomes |= yield from self.apply_to_stale(outcomes, sorted(stale_replicas))
         yield from self.probe_before_verdict(outcomes)
         yield from self._judge(outcomes)
 
-    def apply_to_stale(self, outcomes: Outcomes, behind: Sequence[int]) -> Phases[Outcomes]:
+    def apply_to_stale(self, outcomes: Outcomes, stale_replicas: Sequence[int]) -> Phases[Outcomes]:
         """Apply the change to the stale replicas, provided that a good replica has applied it."""
         if not any(outcome.ok for outcome in outcomes.values()):
             return {}
         call = self.transaction.owned(self.call, self.asks)
-        nodes = [self.transaction.afr.children[child] for child in behind]
+        nodes = [self.transaction.afr.children[child] for child in stale_replicas]
         return (yield Phase("op", lambda: wind(nodes, self.fop, call, *self.args)))
 
     def probe_before_verdict(self, outcomes: Outcomes) -> Phases[None]:
@@ -163,9 +163,9 @@ class Change(Generic[R]):
         self.over = True
 
     def journal_missed(self) -> None:
-        """Hook for subclasses to journal, with `note`, the pre-images on replicas that missed this change."""
+        """Hook for subclasses to call `queue_pre_image` for the replicas that missed this change."""
 
-    def note(self, gfid: Gfid, name: bytes, pre_image: PreImage, exceptions: Mapping[int, PreImage]) -> None:
+    def queue_pre_image(self, gfid: Gfid, name: bytes, pre_image: PreImage, exceptions: Mapping[int, PreImage]) -> None:
         """Queue a journal entry at `name` of object `gfid` for each replica that missed this change.
 
         Each has `pre_image` unless it is listed in `exceptions`. The entries are written together with the blame.
@@ -252,7 +252,9 @@ class Change(Generic[R]):
         if iatt.is_symlink:
             return
         if iatt.is_file:
-            self.note(iatt.gfid, CONTENTS, NOTHING, dict.fromkeys(self._outcome_unknown_on(), ours(iatt.gfid)))
+            self.queue_pre_image(
+                iatt.gfid, CONTENTS, NOTHING, dict.fromkeys(self._outcome_unknown_on(), ours(iatt.gfid))
+            )
         keys = self.transaction.afr.replicas.keys
         update = keys.blame(self.missed_by, contents_of(iatt))
         if self.done_on <= (arbiters := keys.requested_arbiters(self.call.xdata)):
@@ -278,19 +280,19 @@ class Change(Generic[R]):
 async def run_single_change(change: Change[R]) -> Change[R]:
     """Run a change in a transaction of its own, and raise its error if it fails."""
     transaction = change.transaction
-    under_way = transaction.afr.replicas.under_way
-    under_way.add(transaction.participants)
+    in_flight = transaction.afr.replicas.in_flight
+    in_flight.add(transaction.participants)
     try:
-        await transaction.run(_alone(change))
+        await transaction.run(_single_change_phases(change))
     finally:
-        transaction.steps.when_over(partial(under_way.discard, transaction.participants))
+        transaction.steps.when_over(partial(in_flight.discard, transaction.participants))
     error = change.error or transaction.error
     if error is not None:
         raise error
     return change
 
 
-def _alone(change: Change[Any]) -> Phases[None]:
+def _single_change_phases(change: Change[Any]) -> Phases[None]:
     if (yield from change.transaction.begin()):
         yield from change.operate()
         if change.transaction.ends_in_background:
@@ -333,7 +335,7 @@ def plain_reply(transaction: Transaction, call: Call, epoch: int, replies: Seque
 def without_pre_images(call: Call, reply: R) -> R:
     """Remove the pre-images from a reply if only this afr, and not the caller, asked for them."""
     xdata: Xdata | None = reply.xdata  # type: ignore[attr-defined]
-    if type(xdata) is Standing and call.xdata is None:
+    if type(xdata) is PreImageXdata and call.xdata is None:
         reply.xdata = None  # type: ignore[attr-defined]
     elif xdata is not None and PRE_IMAGE_KEY in xdata and call.asked(PRE_IMAGE_KEY) is None:
         others = {key: xdata[key] for key in xdata if key != PRE_IMAGE_KEY} if len(xdata) > 1 else None

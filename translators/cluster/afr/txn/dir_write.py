@@ -97,7 +97,7 @@ R = TypeVar("R")
 M = TypeVar("M", Made, Renamed)
 P = ParamSpec("P")
 
-MAKERS = (Translator.create, Translator.mknod, Translator.mkdir, Translator.symlink)
+CREATING_FOPS = (Translator.create, Translator.mknod, Translator.mkdir, Translator.symlink)
 MAY_BE_DECLINED = frozenset((CONTENTS_KEY, CHECKED_CREATE_KEY))
 """The xdata keys of file-creation shortcuts, which a replica may decline."""
 GONE = b""
@@ -128,19 +128,19 @@ class NameChange(Change[R]):
     """The directory that the operation removes or replaces, if any."""
     prelock_new_file: Callable[[Gfid], None] | None = None
     """For a `create`: called with the new file's gfid once the fop has been sent."""
-    let_go: Callable[[], None] | None = field(init=False, default=None)
+    release_removed: Callable[[], None] | None = field(init=False, default=None)
     """When removing a directory within an open transaction: releases the eager lock on the removed directory."""
 
     @property
-    def behind(self) -> frozenset[int]:
+    def stale_replicas(self) -> frozenset[int]:
         """Also includes replicas that missed entries in the directory to be removed, which may be empty only there."""
         participants = self.transaction.participants
-        behind = participants.stale_entries
+        stale_replicas = participants.stale_entries
         for gfid in self.removed:
-            good = self.transaction.afr.replicas.last_readable(gfid) - behind
+            good = self.transaction.afr.replicas.last_readable(gfid) - stale_replicas
             if good & participants.live:
-                behind |= participants.live - good
-        return behind
+                stale_replicas |= participants.live - good
+        return stale_replicas
 
     def operate(self) -> Phases[None]:
         if self.transaction.in_doubt and not self.transaction.settled and (yield from self._may_be_in_doubt()):
@@ -166,8 +166,8 @@ class NameChange(Change[R]):
 
     def conclude(self) -> None:
         self.over = True
-        if self.let_go is not None:
-            self.let_go()
+        if self.release_removed is not None:
+            self.release_removed()
 
     def try_sync(self) -> bool:
         live, children = self.transaction.participants.live, self.transaction.afr.children
@@ -180,7 +180,7 @@ class NameChange(Change[R]):
             self.prelock_new_file(Gfid(gfid))
         return done
 
-    def apply_to_stale(self, outcomes: Outcomes, behind: Sequence[int]) -> Phases[Outcomes]:
+    def apply_to_stale(self, outcomes: Outcomes, stale_replicas: Sequence[int]) -> Phases[Outcomes]:
         """Repeat the good replicas' operation on the stale ones.
 
         They may remove or move only the same object as the good replicas did. A `create` is repeated only if it made a
@@ -195,13 +195,13 @@ class NameChange(Change[R]):
         ):
             gone = pre_images.get(GONE, {}).get("", NOTHING).gfid
             if gone != NULL_GFID:  # they may have it under another name
-                replicas.inodes[gone].missed_removal |= frozenset(behind)
+                replicas.inodes[gone].missed_removal |= frozenset(stale_replicas)
             moved = done[0].iatt.gfid if isinstance(done[0], Renamed) else None
             self.asks = {PRE_IMAGE_KEY: expecting(gone, moved)}
         if self.fop is Translator.create:
             loc, flags, *others = self.args
             self.args = loc, flags | os.O_EXCL, *others
-        return (yield from super().apply_to_stale(outcomes, behind))
+        return (yield from super().apply_to_stale(outcomes, stale_replicas))
 
     def _judge(self, outcomes: Outcomes) -> Phases[None]:
         if self.makes_object and not MAY_BE_DECLINED.isdisjoint(self.call.xdata or ()):
@@ -273,7 +273,7 @@ class NameChange(Change[R]):
             reported = self._with_arbiters(which, pre_images.get(which, {}))
             otherwise = NOTHING if pre_images or isinstance(done, Made) else UNKNOWN
             exceptions = {child: reported[keys.tag(child)] for child in self.missed_by if keys.tag(child) in reported}
-            self.note(loc.parent, loc.name, reported.get("", otherwise), exceptions)
+            self.queue_pre_image(loc.parent, loc.name, reported.get("", otherwise), exceptions)
 
     def _done_anywhere(self) -> frozenset[int]:
         """Return all replicas that applied the operation. One with a stale directory may have the newest file."""
@@ -292,8 +292,8 @@ class NameChange(Change[R]):
             return reported
         gfid, holders = reported[""].gfid, self._done_anywhere() - file_arbiters
         reported = self._pre_images_from(holders).get(which, {})
-        without_bytes = {replicas.keys.tag(child): empty(gfid) for child in file_arbiters}
-        return {"": ours(gfid), **reported, **without_bytes}
+        on_arbiters = {replicas.keys.tag(child): empty(gfid) for child in file_arbiters}
+        return {"": ours(gfid), **reported, **on_arbiters}
 
 
 def _reported_pre_images(keys: Keys, replies: Mapping[int, Any]) -> dict[bytes, dict[str, PreImage]]:
@@ -307,11 +307,11 @@ def _reported_pre_images(keys: Keys, replies: Mapping[int, Any]) -> dict[bytes, 
         for child, reply in sorted(replies.items())
         if reply.xdata and PRE_IMAGE_KEY in reply.xdata
     }
-    behind = {(entry.name, entry.copy) for entries in reported.values() for entry in entries}
+    stale_replicas = {(entry.name, entry.copy) for entries in reported.values() for entry in entries}
     found: dict[bytes, dict[str, PreImage]] = {}
-    for name in {name for name, _ in behind}:
+    for name in {name for name, _ in stale_replicas}:
         parts = found[name] = {}
-        for child in sorted(reported, key=lambda child: (name, keys.tag(child)) in behind):
+        for child in sorted(reported, key=lambda child: (name, keys.tag(child)) in stale_replicas):
             for entry in reported[child]:
                 if entry.name == name:
                     parts[entry.copy] = parts.get(entry.copy, entry.pre_image).joined(entry.pre_image)
@@ -433,7 +433,7 @@ class EntryWriter:
         if reply is not None:
             self._transactions.remove_user(shared)
             return reply
-        change: Change[R] = NameChange(shared, call, fop, args, fop in MAKERS, asks, touched)
+        change: Change[R] = NameChange(shared, call, fop, args, fop in CREATING_FOPS, asks, touched)
         change.adopt_replies(epoch, answers_of(afr.children, replies))
         names = EntryClaim((touched[0].name, touched[-1].name))
         shared.try_enter(names)
@@ -508,7 +508,7 @@ class EntryWriter:
             request.call,
             request.fop,
             request.args,
-            makes_object=request.fop in MAKERS,
+            makes_object=request.fop in CREATING_FOPS,
             asks=None if request.expected is None else {PRE_IMAGE_KEY: request.expected},
             touched=request.touched,
             removed=() if request.removed_directory is None else (request.removed_directory.gfid,),
@@ -555,7 +555,7 @@ class EntryWriter:
             raise change.error
         return change
 
-    async def _know_and_settle(self, call: Call, touched: Sequence[Loc]) -> None:
+    async def _inspect_and_settle(self, call: Call, touched: Sequence[Loc]) -> None:
         """Find the good copies of the directories, and heal the touched names where necessary."""
         replicas = self._afr.replicas
         while True:
@@ -608,7 +608,7 @@ class EntryWriter:
             for gfid in locked:
                 await self._transactions.close(gfid)
             if not may_use_compound(self._afr, directories):  # otherwise the pre-op reveals the good copies
-                await self._know_and_settle(call, touched)
+                await self._inspect_and_settle(call, touched)
             if removed_directory is not None:
                 await readable_for(self._afr, call, Loc(removed_directory.gfid))
             transaction = Transaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)], settled=settled)
@@ -619,23 +619,23 @@ class EntryWriter:
         return await self._change_unshared(request, without, settled=True)
 
     async def move(
-        self, call: Call, old: Loc, new: Loc, spare: Callable[[Gfid], Awaitable[None]] | None = None
+        self, call: Call, old: Loc, new: Loc, protect: Callable[[Gfid], Awaitable[None]] | None = None
     ) -> Renamed:
         """Rename an object.
 
         A good replica is asked what the rename replaces. If that is a directory, no client may add an entry to it until
-        it is gone. `spare` is called with the replaced object's gfid, unless the caller has seen all its versions.
+        it is gone. `protect` is called with the replaced object's gfid, unless the caller has seen all its versions.
 
         If the caller saw nothing at the destination, volgraph bricks are not asked first, because they refuse the
         rename if the name is taken.
         """
         afr, place = self._afr, Loc(NULL_GFID, new.parent, new.name)
         are_good = self._transactions.holds_good_copies(new.parent) or may_use_compound(afr, (new.parent,))
-        assume_target_absent = new.gfid == NULL_GFID and are_good and afr.children_refuse_others
+        assume_target_absent = new.gfid == NULL_GFID and are_good and afr.children_check_expected
         replaced = None if assume_target_absent else await self.replaced(call, place)
         while True:
-            if spare is not None and replaced is not None and _may_be_unseen(self._afr, replaced, new.gfid):
-                await spare(replaced.gfid)
+            if protect is not None and replaced is not None and _may_be_unseen(self._afr, replaced, new.gfid):
+                await protect(replaced.gfid)
             directory = Loc(replaced.gfid) if replaced is not None and replaced.is_dir else None
             gone = NULL_GFID if replaced is None else replaced.gfid
             touched, expected = (old, new), expected_by(call) or expecting(gone, old.gfid)
@@ -681,7 +681,7 @@ class EntryWriter:
         """
         call = call.with_xdata(None)
 
-        async def stands(child: Translator) -> bool:
+        async def exists(child: Translator) -> bool:
             try:
                 await child.lookup(call, place)
             except FileNotFoundError:
@@ -689,7 +689,7 @@ class EntryWriter:
             return True
 
         try:
-            if await read(self._afr, call, Loc(place.parent), stands):
+            if await read(self._afr, call, Loc(place.parent), exists):
                 return (await lookup(self._afr, call, place)).iatt
         except FileNotFoundError:
             pass
@@ -745,18 +745,18 @@ class EntryWriter:
     async def _remove_directory(
         self, outer: OpenTransaction, inner: OpenTransaction, names: EntryClaim, change: NameChange[Any]
     ) -> Change[Any]:
-        def let_go() -> None:
+        def release_removed() -> None:
             if change.error is None and change.done_on == inner.participants.live:
                 inner.pre_op_done = False  # its dirty flags were removed with the directory
             self._transactions.leave(inner, ALL_NAMES, closes=change.error is None)
 
-        change.let_go = let_go
+        change.release_removed = release_removed
         try:
             if not self._transactions.try_complete(outer, names, change):
                 await self._transactions.finish(outer, names, change)
         except Exception:
             if not change.over:  # it failed to start or hit a bug, and nothing else would release the directory
-                let_go()
+                release_removed()
             raise
         if change.error is not None:
             raise change.error

@@ -84,7 +84,7 @@ class OpenTransaction(Transaction):
 
     def try_enter(self, claim: Claim) -> bool:
         """Acquire a claim without waiting. Return False, doing nothing, if it overlaps an earlier one."""
-        if (self._busy or self._waiting) and self._in_the_way(claim):
+        if (self._busy or self._waiting) and self._is_blocked(claim):
             return False
         self._busy.append(claim)
         return True
@@ -112,20 +112,20 @@ class OpenTransaction(Transaction):
         if self._waiting:
             self._start_waiters()
 
-    def _in_the_way(self, claim: Claim) -> bool:
+    def _is_blocked(self, claim: Claim) -> bool:
         return any(map(claim.overlaps, self._busy)) or any(claim.overlaps(other) for other, _ in self._waiting)
 
     def _start_waiters(self) -> None:
         """Start each waiting change that overlaps no earlier one."""
         waiting, self._waiting = self._waiting, deque()
         for claim, turn in waiting:
-            if self._in_the_way(claim):
+            if self._is_blocked(claim):
                 self._waiting.append((claim, turn))
             else:
                 self._busy.append(claim)
                 turn.resolve(None)
 
-    def break_off(self, name: str) -> None:
+    def fail_waiters(self, name: str) -> None:
         """Fail with ENOTCONN all callers waiting for a claim or for the transaction, because the graph has closed."""
         for waits in (self.opened, self.over, *(turn for _, turn in self._waiting)):
             waits.reject(fail(errno.ENOTCONN, f"{name}: the graph was closed"))
@@ -154,9 +154,9 @@ class OpenTransactions:
         """When each transaction was opened or last renewed by the sweep, oldest first."""
         self._contended_at: dict[Gfid, float] = {}
         """When contention was last seen, for each directory that other clients also change."""
-        self._kept_free: Counter[Gfid] = Counter()
+        self._lock_wanted: Counter[Gfid] = Counter()
         """Objects that other tasks of this client want to lock, with the number of such tasks."""
-        self._unsaved: dict[Gfid, OSError] = {}
+        self._sync_errors: dict[Gfid, OSError] = {}
         """By file, the not yet reported error of an fsync that failed after the writes were acknowledged.
 
         Entries are never evicted, because the next flush or fsync of that file would then report success.
@@ -232,7 +232,7 @@ class OpenTransactions:
                 return False
             change.conclude()
         except Exception:
-            self._bug_in(transaction, claim, change, closes)
+            self._abort_change(transaction, claim, change, closes)
             raise
         self.leave(transaction, claim, closes)
         return not (closes or transaction.single)
@@ -248,12 +248,12 @@ class OpenTransactions:
             try:
                 await transaction.new_runner().run(self._finish_change(transaction, claim, change, closes))
             except Exception:
-                self._bug_in(transaction, claim, change, closes)
+                self._abort_change(transaction, claim, change, closes)
                 raise
         if closes or transaction.single:
             await transaction.over
 
-    def _bug_in(self, transaction: OpenTransaction, claim: Claim, change: Change[Any], closes: bool) -> None:
+    def _abort_change(self, transaction: OpenTransaction, claim: Claim, change: Change[Any], closes: bool) -> None:
         """Clean up after an exception other than `OSError`. The outcome of an unfinished change is unknown."""
         if not change.over:
             transaction.set_outcome_unknown()
@@ -298,7 +298,7 @@ class OpenTransactions:
         """Begin a new transaction with the caller as its first user."""
         self._by_gfid[transaction.gfid] = transaction
         transaction.users = 1
-        transaction.closing = transaction.single or self._eager_locks_disabled or transaction.gfid in self._kept_free
+        transaction.closing = transaction.single or self._eager_locks_disabled or transaction.gfid in self._lock_wanted
         try:
             await transaction.run(self._run_begin(transaction))
             if transaction.error is not None:
@@ -325,7 +325,7 @@ class OpenTransactions:
 
     def may_open(self, gfid: Gfid) -> bool:
         """Return whether the object has no transaction and a new one could stay open."""
-        return not (gfid in self._by_gfid or gfid in self._kept_free or self._eager_locks_disabled)
+        return not (gfid in self._by_gfid or gfid in self._lock_wanted or self._eager_locks_disabled)
 
     async def open_unlocked(self, transaction: OpenTransaction, claim: Claim) -> OpenTransaction:
         """Begin a transaction with a deferred lock, and acquire `claim` in it."""
@@ -415,7 +415,7 @@ class OpenTransactions:
         Any work that locks a file's data must use this context. A deferred lock is taken only here, so outside it that
         work would get the lock in the middle of a write.
         """
-        self._kept_free.update(gfids)
+        self._lock_wanted.update(gfids)
         for gfid in gfids:
             transaction = self._by_gfid.get(gfid)
             if transaction is not None and not transaction.locks:
@@ -425,9 +425,9 @@ class OpenTransactions:
             yield
         finally:
             for gfid in gfids:
-                self._kept_free[gfid] -= 1
-                if not self._kept_free[gfid]:
-                    del self._kept_free[gfid]
+                self._lock_wanted[gfid] -= 1
+                if not self._lock_wanted[gfid]:
+                    del self._lock_wanted[gfid]
 
     def close_all_soon(self) -> None:
         """End all transactions as soon as their current changes are done."""
@@ -445,7 +445,7 @@ class OpenTransactions:
     def stop(self) -> None:
         """Fail waiting callers with ENOTCONN, because the graph has closed."""
         for transaction in list(self._by_gfid.values()):
-            transaction.break_off(self._afr.name)
+            transaction.fail_waiters(self._afr.name)
 
     async def close_all(self) -> None:
         """End all open transactions and wait until they are done."""
@@ -458,12 +458,12 @@ class OpenTransactions:
         for over in list(self._afr.finishing):
             await over
 
-    def raise_unsaved(self, gfid: Gfid) -> None:
+    def raise_sync_error(self, gfid: Gfid) -> None:
         """Raise a deferred fsync error to the next caller that syncs or closes the file.
 
         It is raised only once, like a kernel writeback error.
         """
-        error = self._unsaved.pop(gfid, None)
+        error = self._sync_errors.pop(gfid, None)
         if error is not None:
             raise error
 
@@ -489,8 +489,8 @@ class OpenTransactions:
         """Unregister a transaction that has finished or failed to begin."""
         gfid = transaction.gfid
         del self._by_gfid[gfid]
-        if transaction.unsaved is not None:
-            self._unsaved[gfid] = transaction.unsaved
+        if transaction.sync_error is not None:
+            self._sync_errors[gfid] = transaction.sync_error
         transaction.closing = True
         transaction.opened.resolve(None)
         transaction.over.resolve(None)
@@ -545,7 +545,7 @@ class OpenTransactions:
         forth on every operation would cost both clients more.
         """
         self.close_soon(gfid)
-        if is_dir and gfid not in self._kept_free:
+        if is_dir and gfid not in self._lock_wanted:
             self._contended_at.pop(gfid, None)
             self._contended_at[gfid] = self._now()
             if len(self._contended_at) > OPEN_MAX:
@@ -556,7 +556,7 @@ class OpenTransactions:
 
         It may not after recent contention, or while other work of this client wants to lock it.
         """
-        if gfid in self._kept_free:
+        if gfid in self._lock_wanted:
             return False
         since = self._contended_at.get(gfid)
         if since is not None and since + CONTENDED_SECONDS <= self._now():

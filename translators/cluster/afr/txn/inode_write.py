@@ -137,7 +137,7 @@ class DataChange(Change[R]):
             # A size that this change cannot have produced indicates an out-of-band edit.
             if pre_image != UNKNOWN and after is not None and pre_image.size <= iatt.size <= after.size:
                 exceptions[child] = PreImage.of(iatt)
-        self.note(self.transaction.gfids[0], CONTENTS, pre_image, exceptions)
+        self.queue_pre_image(self.transaction.gfids[0], CONTENTS, pre_image, exceptions)
 
     def _appended(self) -> bool:
         """Return whether the write went beyond the previous end of the file.
@@ -185,7 +185,7 @@ class DataWriter:
         if not self._transactions.try_complete(transaction, span, change, closes):
             await self._transactions.finish(transaction, span, change, closes)
         if closes:
-            self._transactions.raise_unsaved(target.gfid)
+            self._transactions.raise_sync_error(target.gfid)
         return change
 
     async def change_whole(
@@ -236,7 +236,7 @@ class DataWriter:
         Without an fd a transaction serves only one change, because a file addressed by gfid alone may lose its last
         name at any time and then cannot be found on any replica.
         """
-        if target.gfid in self._afr.replicas.parted:
+        if target.gfid in self._afr.replicas.awaiting_split:
             raise ReplicasDiffer(
                 f"{self._afr.name}: this file was renamed out of band on one replica; run volgraph heal first"
             )
@@ -249,13 +249,13 @@ class DataWriter:
         stays_open = afr.eager_lock and afr.post_op_delay and transactions.may_open(target.gfid)
         if stays_open and not settled and isinstance(target, Fd) and may_defer_lock(afr, target):
             return await transactions.open_unlocked(OpenTransaction(afr, Kind.DATA, (), [target]), span)
-        left_out = await missed_unlink(self._afr, target)
+        excluded = await missed_unlink(self._afr, target)
 
         def begin() -> OpenTransaction:
             single = not self._afr.eager_lock or isinstance(target, Loc)
             locks = [InodeLock.for_data(target)]
             transaction = OpenTransaction(afr, Kind.DATA, locks, [target], single=single, settled=settled)
-            transaction.participants.live -= left_out
+            transaction.participants.live -= excluded
             return transaction
 
         return await self._transactions.enter(call, target, span, begin)
@@ -320,7 +320,7 @@ class TimeChange(Change[R]):
             return
         exceptions = dict.fromkeys(self._outcome_unknown_on(), PreImage.of(before).or_changed_to(after))
         exceptions |= dict.fromkeys(replicas.file_arbiters(gfid), empty(gfid))
-        self.note(gfid, CONTENTS, PreImage.of(before), exceptions)
+        self.queue_pre_image(gfid, CONTENTS, PreImage.of(before), exceptions)
 
 
 async def change_attributes(
@@ -335,7 +335,7 @@ async def change_attributes(
     """Change the attributes of an object on all replicas. Raise EIO if no copy is known to be good."""
     there = await object_at(afr, call, target)
     if isinstance(there, Fd):
-        await files.caught_up(there)
+        await files.reopen_or_fail(there)
     sets_time = isinstance(args[0], NewAttributes) and args[0].mtime_ns is not None
     if sets_time and not call.attributes:
         call = attrs.evolve(call, attributes=True)
@@ -343,16 +343,16 @@ async def change_attributes(
     async def attempt(settled: bool) -> R:
         if not afr.replicas.all_good(there.gfid):  # otherwise the pre-op reveals any news
             await readable_for(afr, call, there)
-        left_out = await missed_unlink(afr, there)
+        excluded = await missed_unlink(afr, there)
         transaction = Transaction(afr, Kind.METADATA, [InodeLock.for_metadata(there)], [there], settled=settled)
-        transaction.participants.live -= left_out
+        transaction.participants.live -= excluded
         change: Change[R] = (TimeChange if sets_time else Change)(transaction, call, fop, (there, *args))
         return (await run_single_change(change)).reply
 
     return await _settling(afr, there.gfid, attempt)
 
 
-def dated(afr: ReplicaSet, new: NewAttributes) -> NewAttributes:
+def with_current_time(afr: ReplicaSet, new: NewAttributes) -> NewAttributes:
     """Replace `NOW_NS` with the current time, so that replicas do not each use their own clock."""
     now = {name: afr.seams.clock.time_ns() for name in ("atime_ns", "mtime_ns") if getattr(new, name) == NOW_NS}
     return attrs.evolve(new, **now) if now else new

@@ -121,35 +121,35 @@ def lock_and_pre_op(transaction: Transaction) -> Phases[Sequence[tuple[int, Mapp
     ]
     if all(len(steps) == len(locks) + len(marked) for steps in done.values()):
         return [(child, step.values) for child, steps in done.items() for step in steps[len(locks) :]]
-    marks = {child: max(0, len(steps) - len(locks)) for child, steps in done.items()}
-    yield from post_op_and_unlock(transaction, marks)
+    dirty_counts = {child: max(0, len(steps) - len(locks)) for child, steps in done.items()}
+    yield from post_op_and_unlock(transaction, dirty_counts)
     transaction.drop({child: outcome for child, outcome in outcomes.items() if _error(outcome) == errno.ENOTCONN})
     return ()
 
 
-def post_op_and_unlock(transaction: Transaction, marks: Mapping[int, int]) -> Phases[None]:
+def post_op_and_unlock(transaction: Transaction, dirty_counts: Mapping[int, int]) -> Phases[None]:
     """Post-op and unlock in one message, when no replica is to be blamed.
 
-    `marks` gives, by child, how many of the marked objects carry the pre-op's dirty flag.
+    `dirty_counts` gives, by child, how many of the marked objects carry the pre-op's dirty flag.
     """
     post_op = Update(transaction.post_op_values)
-    held = {child: [lock for lock, holder in transaction.granted if holder == child] for child in marks}
+    held = {child: [lock for lock, holder in transaction.granted if holder == child] for child in dirty_counts}
     chains: dict[int, Chain] = {}
     before = None
-    for child, count in marks.items():
+    for child, count in dirty_counts.items():
         if (count, held[child]) != before:  # usually all children get the same chain
             chain, before = Chain(), (count, held[child])
             for target in transaction.marked[:count]:
                 transaction.xattrop(chain, (), target, post_op)
             for lock in held[child]:
-                lock.give(chain, (), transaction.call, transaction.domain)
+                lock.unlock(chain, (), transaction.call, transaction.domain)
         if chain.steps:
             chains[child] = chain
     outcomes = yield _phase("post-op and unlock", transaction, chains)
-    transaction.granted = [(lock, child) for lock, child in transaction.granted if child not in marks]
+    transaction.granted = [(lock, child) for lock, child in transaction.granted if child not in dirty_counts]
     for child, outcome in outcomes.items():
         if _error(outcome):  # the steps after the failed one were not executed
-            tried = len(outcome.value or ()) - marks[child]
+            tried = len(outcome.value or ()) - dirty_counts[child]
             transaction.granted += [(lock, child) for lock in held[child][max(0, tried) :]]
 
 
@@ -305,7 +305,7 @@ class Transaction:
     """The object of a cross-directory rename that some replicas missed, once that is recorded on the object."""
     unstable: bool = field(init=False, default=False)
     """Whether data was overwritten and not yet fsynced."""
-    unsaved: OSError | None = field(init=False, default=None)
+    sync_error: OSError | None = field(init=False, default=None)
     """The error of a failed fsync. The written data may not be on any disk."""
     error: OSError | None = field(init=False, default=None)
     """Why the transaction could not begin, or why fewer than a quorum stored the blame."""
@@ -386,7 +386,7 @@ class Transaction:
     def has_unblamed_offline(self) -> bool:
         """For a transaction `in_doubt`: whether an offline server would count as a good replica when it returns."""
         offline = set(range(len(self.afr.children))) - self.afr.replicas.up if self.afr.servers else ()
-        return any(not marks.pending[child][Kind.ENTRY] for marks in self._foreign_dirty.values() for child in offline)
+        return any(not each.pending[child][Kind.ENTRY] for each in self._foreign_dirty.values() for child in offline)
 
     def owned(self, call: Call, asks: Xdata | None = None) -> Call:
         """Return `call` with this transaction as lock owner and the xdata `asks` added.
@@ -409,7 +409,7 @@ class Transaction:
         Return False if the transaction could not begin. `error` then says why, and no lock or dirty flag remains.
         """
         participants = self.participants
-        if self.pre_op_sent is None and not self._enough(participants.live):
+        if self.pre_op_sent is None and not self._check_quorum(participants.live):
             raise fail(errno.ENOTCONN, f"{self.afr.name}: quorum is not met")
         if self.afr.servers and may_use_compound(self.afr, self.gfids) and not self._may_skip_pre_op():
             yield from self.begin_compound()
@@ -506,7 +506,7 @@ class Transaction:
             if child not in self.participants.live:
                 continue
             phase = self.phase("lock", [child], partial(lock.take, call=self.call, domain=self.domain, wait=True))
-            phase.withdraw = partial(lock.give, Answers(), (self.afr.children[child],), self.call, self.domain)
+            phase.withdraw = partial(lock.unlock, Answers(), (self.afr.children[child],), self.call, self.domain)
             phase.before = {other for taken, other in self.granted if taken is lock}
             if lock is contended and child in busy:
                 phase.before |= set(free)
@@ -599,7 +599,7 @@ class Transaction:
         if participants.file_arbiters and not participants.good:
             self.error = fail(errno.ENOTCONN, f"{self.afr.name}: no replica with the current data is online")
             return False
-        if not self._enough(participants.live):
+        if not self._check_quorum(participants.live):
             return False
         if not participants.good:
             self.error = ReplicasDiffer(f"{self.afr.name}: no copy of {self.gfids[0].text} is known to be good")
@@ -644,20 +644,20 @@ class Transaction:
         if self.kind is not Kind.ENTRY:
             return
         for gfid in self.gfids:
-            own = self.afr.replicas.announcing.setdefault(gfid, set())
+            own = self.afr.replicas.dirtying.setdefault(gfid, set())
             own.add(self.participants)
             self._own_dirty_max = max(self._own_dirty_max, len(own))
 
     def _unregister_dirty(self) -> None:
         """Unregister this transaction's dirty flags, which are about to be cleared or left to a healer."""
-        announcing = self.afr.replicas.announcing
-        if not announcing:
+        dirtying = self.afr.replicas.dirtying
+        if not dirtying:
             return
         for gfid in self.gfids:
-            if (own := announcing.get(gfid)) is not None:
+            if (own := dirtying.get(gfid)) is not None:
                 own.discard(self.participants)
                 if not own:
-                    del announcing[gfid]
+                    del dirtying[gfid]
 
     def _read_blame(self, child: int, changelog: Mapping[str, bytes]) -> None:
         """Record from a replica's pre-op reply whom it blames and whether its own copy is partial."""
@@ -730,7 +730,7 @@ class Transaction:
         """
         self.outcome_unknown = True
         for gfid in self.gfids:
-            self.afr.replicas.ask_again(gfid)
+            self.afr.replicas.invalidate(gfid)
 
     def record_blame(self, blame: frozenset[int]) -> Phases[None]:
         """Write the blame for the current change to disk while the transaction stays open.
@@ -804,7 +804,7 @@ class Transaction:
             self.note_success(frozenset(range(len(self.afr.replicas.keys.pending))) - kept - participants.file_arbiters)
             return True
         refused = frozenset(outcomes) - kept - {c for c, each in outcomes.items() if each.errno == errno.ENOTCONN}
-        self.unsaved = combined_error([outcome for outcome in outcomes.values() if not outcome.ok])
+        self.sync_error = combined_error([outcome for outcome in outcomes.values() if not outcome.ok])
         self.set_outcome_unknown()
         if kept & participants.good:
             self.note_success(refused)
@@ -855,7 +855,7 @@ class Transaction:
         if to_blame:
             for gfid in self.gfids:
                 self.afr.replicas.missed(gfid, to_blame)
-        if not to_blame or self._enough(children):
+        if not to_blame or self._check_quorum(children):
             participants.confirm_blame(to_blame)
             if self.moved is not None:
                 yield from self._forget_move(self.moved, children)
@@ -878,7 +878,7 @@ class Transaction:
         answers: Answers[Any] = Answers()
         for lock in self.locks:
             holders = [child for taken, child in granted if taken is lock]
-            self.afr.fencing.give(answers, holders, lock, self.call, self.domain)
+            self.afr.fencing.unlock(answers, holders, lock, self.call, self.domain)
         if not answers.flawless:
             yield sent("unlock", answers)
 
@@ -933,7 +933,7 @@ class Transaction:
                 self.failures.append(outcome)
                 self.participants.live.discard(child)
 
-    def _enough(self, children: Collection[int]) -> bool:
+    def _check_quorum(self, children: Collection[int]) -> bool:
         """Return whether `children` are a quorum. If not, set `error` from the failures so far."""
         if self.afr.replicas.quorum.met(children):
             return True

@@ -40,7 +40,7 @@ from volgraph.graph.features import (
     unresolved,
 )
 from volgraph.graph.xdata import CONTENTS_KEY, NAMELESS_KEY, NAMESAKE, NAMESAKES_KEY, PRE_IMAGE_KEY
-from volgraph.translators.common.missed_changes import refuse_others
+from volgraph.translators.common.missed_changes import check_expected
 from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID, Request, removal_xdata
 from volgraph.translators.storage.base import (
     RESERVED_IN_ROOT,
@@ -346,7 +346,7 @@ class EntryFops:
         expected = call.asked(PRE_IMAGE_KEY)
         if expected is None:
             return None
-        refuse_others(expected, gone.gfid if gone else None, moved.gfid if moved else None)
+        check_expected(expected, gone.gfid if gone else None, moved.gfid if moved else None)
         shown = self.times.shown
         return self.node.brick.missed.pre_image_xdata(
             shown(gone.iatt) if gone else None, shown(moved.iatt) if moved else None

@@ -24,9 +24,9 @@ from volgraph.translators.cluster.afr.quorum import (
     judge,
     quorum_of,
     readable,
-    standing,
     symmetric_error,
     unanimous,
+    vote_on_name,
 )
 
 CHILD = Translator("child")
@@ -331,11 +331,11 @@ def moves(*changelogs: str) -> dict[int, Copy]:
 
 
 def test_entry_in_doubt_is_kept_if_any_replica_has_it() -> None:
-    assert standing({1: iatt()}, {FILE: {1: moves("00", "00")[1]}}, {0, 1}, None) == (FILE, only(1))
+    assert vote_on_name({1: iatt()}, {FILE: {1: moves("00", "00")[1]}}, {0, 1}, None) == (FILE, only(1))
 
 
 def test_moved_object_is_not_kept_at_old_name() -> None:
-    assert standing({1: iatt()}, {FILE: moves("01", "00")}, {0, 1}, None) == (None, only(0))
+    assert vote_on_name({1: iatt()}, {FILE: moves("01", "00")}, {0, 1}, None) == (None, only(0))
 
 
 def test_entry_conflict_goes_to_majority_then_first_replica() -> None:
@@ -343,6 +343,6 @@ def test_entry_conflict_goes_to_majority_then_first_replica() -> None:
     changelogs = moves("000", "000", "000")
     each = {FILE: {0: changelogs[0]}, OTHER: {1: changelogs[1], 2: changelogs[2]}}
 
-    assert standing(found, each, {0, 1, 2}, 2) == (OTHER, only(1, 2))
+    assert vote_on_name(found, each, {0, 1, 2}, 2) == (OTHER, only(1, 2))
     del found[2], each[OTHER][2]
-    assert standing(found, each, {0, 1}, None) == (FILE, only(0))
+    assert vote_on_name(found, each, {0, 1}, None) == (FILE, only(0))

@@ -12,7 +12,7 @@ from volgraph.graph import Gfid, Iatt, Stat
 from volgraph.testing import OK, REQUEST_LOST, FaultInjector, run, simulated
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.changelog import NONE, Changelog
-from volgraph.translators.cluster.afr.quorum import Copy, standing
+from volgraph.translators.cluster.afr.quorum import Copy, vote_on_name
 
 
 @pytest.mark.parametrize("at", range(20))
@@ -75,7 +75,7 @@ def test_entry_vote_result_is_hashable():
     """The healer puts the results into a set for a directory with a dirty flag and journal entries."""
     file = Iatt(Gfid(b"the file's gfid."), Stat(stat.S_IFREG | 0o644, 1))
     copies = {file.gfid: {0: Copy(file, Changelog([NONE, NONE]))}}
-    assert {standing({0: file}, copies, [0, 1], None)} == {(file.gfid, frozenset([0]))}
+    assert {vote_on_name({0: file}, copies, [0, 1], None)} == {(file.gfid, frozenset([0]))}
 
 
 @pytest.mark.parametrize("background", [False, True])

@@ -13,7 +13,7 @@ import pytest
 from tests.support.cluster.bench import Bench, Gate, afr_of, mirror
 from volgraph.graph import Gfid, Iatt, fail
 from volgraph.translators.cluster.afr.changelog import Changelog, Counters
-from volgraph.translators.cluster.afr.quorum import Copy, knowing, standing
+from volgraph.translators.cluster.afr.quorum import Copy, knowing_parent, vote_on_name
 
 pytestmark = pytest.mark.virtual_time
 
@@ -46,7 +46,7 @@ def wins_entry(here: Collection[int], object_copies: dict[int, Copy], voters: Co
     found = {child: iatt(MOVED) for child in here if child in voters}
     if not found:
         return False
-    gfid, by = standing(found, {MOVED: object_copies}, voters, None)
+    gfid, by = vote_on_name(found, {MOVED: object_copies}, voters, None)
     assert by <= set(voters)
     assert gfid is None or by <= set(here)
     return gfid == MOVED
@@ -56,13 +56,13 @@ def wins_entry(here: Collection[int], object_copies: dict[int, Copy], voters: Co
 
 
 def test_absent_or_mutual_move_blame_gives_no_location_authority() -> None:
-    assert knowing(copies({0, 1}), None) == frozenset()
+    assert knowing_parent(copies({0, 1}), None) == frozenset()
     missed_link = copies({0, 1})
     missed_link[0].record.pending[1] = (0, 0, 1)
-    assert knowing(missed_link, None) == frozenset()
-    assert knowing(copies({0, 1}, {0: {1}, 1: {0}}), None) == frozenset()
-    assert knowing(copies({0, 1}, {1: {0}}), None) == {1}
-    assert knowing(copies({0, 1, 2}, {1: {0}, 2: {0}}), 2) == {1, 2}
+    assert knowing_parent(missed_link, None) == frozenset()
+    assert knowing_parent(copies({0, 1}, {0: {1}, 1: {0}}), None) == frozenset()
+    assert knowing_parent(copies({0, 1}, {1: {0}}), None) == {1}
+    assert knowing_parent(copies({0, 1, 2}, {1: {0}, 2: {0}}), 2) == {1, 2}
 
 
 @pytest.mark.parametrize("count", [2, 3, 4])
@@ -99,21 +99,21 @@ def test_object_with_move_blame_displaces_rename_target() -> None:
     blamed = {OTHER: copies({0}), MOVED: copies({0, 1}, {1: {0}})}
     unblamed = {OTHER: copies({0}), MOVED: copies({0, 1})}
 
-    assert standing(found, blamed, {0, 1}, None) == (MOVED, frozenset({1}))
-    assert standing(found, unblamed, {0, 1}, None) == (OTHER, frozenset({0}))
+    assert vote_on_name(found, blamed, {0, 1}, None) == (MOVED, frozenset({1}))
+    assert vote_on_name(found, unblamed, {0, 1}, None) == (OTHER, frozenset({0}))
 
 
 def test_entry_vacated_by_move_goes_to_other_replicas_object() -> None:
     found = {0: iatt(MOVED), 1: iatt(OTHER)}
     moved = copies({0, 1}, {1: {0}})
 
-    assert standing(found, {OTHER: copies({1}), MOVED: moved}, {0, 1}, None) == (OTHER, frozenset({1}))
+    assert vote_on_name(found, {OTHER: copies({1}), MOVED: moved}, {0, 1}, None) == (OTHER, frozenset({1}))
 
 
 def test_move_blame_from_non_voter_is_ignored() -> None:
     found = {0: iatt(MOVED)}
 
-    assert standing(found, {MOVED: copies({0, 1}, {1: {0}})}, {0}, None) == (MOVED, frozenset({0}))
+    assert vote_on_name(found, {MOVED: copies({0, 1}, {1: {0}})}, {0}, None) == (MOVED, frozenset({0}))
 
 
 # --- the rule in a mirror --------------------------------------------------------------------------------------------

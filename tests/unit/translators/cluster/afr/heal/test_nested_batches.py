@@ -46,7 +46,7 @@ async def split_the_pair(bench, name, versions):
         await brick.ftruncate(Call(), Fd(gfid), 0)
         await brick.writev(Call(), Fd(gfid), version, 0)
         await pair.replicas.keys.blame([1 - number], [Kind.DATA]).store(brick, Call(), Loc(gfid))
-    pair.replicas.ask_again(gfid)
+    pair.replicas.invalidate(gfid)
     return gfid
 
 
