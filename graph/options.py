@@ -308,18 +308,18 @@ path = OptionType(
 NO_BASE_DIR_HINT = "a spec given as text has no directory for a relative path to start in: use an absolute path"
 
 
-def _resolve_relative(value: str, folder: str | None) -> str:
-    """Resolve a path relative to `folder`, the spec's directory, and expand `~`.
+def _resolve_relative(value: str, directory: str | None) -> str:
+    """Resolve a path relative to `directory`, the spec's directory, and expand `~`.
 
     `..` is accepted only at the start, because after a symlink it would not lead where it appears to.
     """
     if value.startswith("~"):
         return os.path.expanduser(value)
-    if not value or value.startswith("/") or folder is None:
+    if not value or value.startswith("/") or directory is None:
         return value
     while value == ".." or value.startswith("../"):
-        folder, value = os.path.dirname(folder), value[3:]
-    return value if ".." in value.split("/") else os.path.normpath(os.path.join(folder, value))
+        directory, value = os.path.dirname(directory), value[3:]
+    return value if ".." in value.split("/") else os.path.normpath(os.path.join(directory, value))
 
 
 def _uuid(value: str) -> str:
@@ -362,11 +362,11 @@ class OptionError:
 
 
 def read_text(
-    cls: type[Translator], given: Mapping[str, str], folder: str | None = None
+    cls: type[Translator], given: Mapping[str, str], directory: str | None = None
 ) -> tuple[dict[str, Any], dict[str, OptionError]]:
     """Parse the options of a volume. Return the translator's fields, and the errors by key as written.
 
-    Relative paths start at `folder`, the spec's directory. If that is None, they are rejected.
+    Relative paths start at `directory`, the spec's directory. If that is None, they are rejected.
     """
     declared = options_of(cls)
     fields: dict[str, Any] = {}
@@ -383,9 +383,9 @@ def read_text(
             continue
         seen[known.field] = key
         try:
-            read = known.type.read(_resolve_relative(value, folder) if known.type is path else value)
+            read = known.type.read(_resolve_relative(value, directory) if known.type is path else value)
         except ValueError as error:
-            hint = NO_BASE_DIR_HINT if known.type is path and folder is None else f"it takes: {known.type.name}"
+            hint = NO_BASE_DIR_HINT if known.type is path and directory is None else f"it takes: {known.type.name}"
             reason = "the secret is not valid" if known.secret else error
             wrong[key] = OptionError(f"option '{key}': {reason}", hint, in_value=True)
             continue

@@ -52,7 +52,7 @@ together with replication's xattrs. In both cases nothing was created.
 ATTRIBUTES_KEY = "volgraph.attributes"
 """With `CONTENTS_KEY`: the packed owner, group, atime and mtime. Only root may set another owner."""
 
-WAY_KEY = "volgraph.way"
+PATH_HINT_KEY = "volgraph.way"
 """The path hint of a `HintedLoc`, on the wire."""
 
 

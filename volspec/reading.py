@@ -132,12 +132,12 @@ def _beside(filename: str) -> str:
     """Return the most similarly named spec file in the directory of a missing one, or ""."""
     from difflib import get_close_matches
 
-    folder, name = os.path.split(filename)
+    directory, name = os.path.split(filename)
     with suppress(OSError):
-        specs = [each for each in os.listdir(folder or ".") if each.endswith((".vol", *YAML_SUFFIXES))]
+        specs = [each for each in os.listdir(directory or ".") if each.endswith((".vol", *YAML_SUFFIXES))]
         beside = {os.path.splitext(each)[0]: each for each in sorted(specs)}
         for each in get_close_matches(os.path.splitext(name)[0], beside, 1, cutoff=0.7):
-            return os.path.join(folder, beside[each])
+            return os.path.join(directory, beside[each])
     return ""
 
 
@@ -163,12 +163,12 @@ def load(
         raise
     format: Format = "yaml" if filename.lower().endswith(YAML_SUFFIXES) else "vol"
     # Resolve symlinks, so that relative paths in the spec mean the same under each of its names.
-    folder = os.path.dirname(os.path.realpath(filename))
+    directory = os.path.dirname(os.path.realpath(filename))
     try:
         spec = parse(text, filename, dialect, params, format, command_runner)
     except SpecError as error:
         if error.partial is not None:
-            error.partial.folder = folder
+            error.partial.folder = directory
         raise
-    spec.folder = folder
+    spec.folder = directory
     return spec

@@ -188,16 +188,16 @@ class Disk:
 # The processes of one user share their control sockets, and records of hung servers, in a directory under /tmp.
 
 
-def folder_of(uid: int) -> str:
+def runtime_dir_of(uid: int) -> str:
     return f"/tmp/volgraph-{uid}"
 
 
 def runtime_dir() -> str:
     """Return this user's runtime directory, creating it if needed. Raise EPERM if another user created it first."""
-    folder = folder_of(os.geteuid())
+    directory = runtime_dir_of(os.geteuid())
     with suppress(FileExistsError):
-        os.mkdir(folder, 0o700)
-    there = os.lstat(folder)
+        os.mkdir(directory, 0o700)
+    there = os.lstat(directory)
     if not stat.S_ISDIR(there.st_mode) or there.st_uid != os.geteuid():
-        raise PermissionError(errno.EPERM, "the directory belongs to another user", folder)
-    return folder
+        raise PermissionError(errno.EPERM, "the directory belongs to another user", directory)
+    return directory

@@ -569,8 +569,8 @@ class _StoredFile:
         head = (await self._read_block(first))[:skip].ljust(skip, b"\0") if skip else b""
         tail = (await self._read_block(end // block))[end % block :] if end % block and end < self.size else b""
         plain = memoryview(b"".join((head, data, tail)) if head or tail else data)
-        room = features_of(self._child).max_write - self._node.header_size - self._node.overhead
-        count = max(room // self._step, 1)
+        payload_max = features_of(self._child).max_write - self._node.header_size - self._node.overhead
+        count = max(payload_max // self._step, 1)
         for at in range(0, max(len(plain), 1), count * block):
             await self._put(first + at // block, plain[at : at + count * block], flags)
 

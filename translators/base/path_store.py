@@ -439,11 +439,11 @@ class Tree(MemoryStore):
             self.unsaved[inode] = None
         super().add(parent, name, inode, now_ns)
 
-    def take_away(self, parent: Inode, name: bytes, now_ns: int, *, replaced: bool = False) -> None:
+    def remove_entry(self, parent: Inode, name: bytes, now_ns: int, *, replaced: bool = False) -> None:
         inode = parent.names[name]
         if inode.open_fds and isinstance(inode.contents, Uncached):  # an open file outlives its object
             raise NotCached(inode)
-        super().take_away(parent, name, now_ns, replaced=replaced)
+        super().remove_entry(parent, name, now_ns, replaced=replaced)
 
     def write(self, inode: Inode, offset: int, data: bytes | bytearray | memoryview) -> None:
         self.change(inode, SparseBytes.write, offset, data)

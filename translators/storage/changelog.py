@@ -268,10 +268,10 @@ class BaselineTable(ABC):
 
         Raises EAGAIN if this replica has changed since it was read, and EINVAL if the value is malformed.
         """
-        told = Baseline.unpack(packed)
-        if told.look != Look.of(st):
+        received = Baseline.unpack(packed)
+        if received.look != Look.of(st):
             raise fail(errno.EAGAIN, gfid.text)
-        self._keep(gfid, told, now_ns)
+        self._keep(gfid, received, now_ns)
 
     def attributes_changed(self, gfid: Gfid, before: Status, after: Status, now_ns: int) -> None:
         """Handle a setattr that aligns the attributes of equal replicas. Update the row only if it matched `before`."""

@@ -596,11 +596,11 @@ class LockTable:
             return ReadyReply(Acknowledged())
         if not wait:
             self._note_refusal(queue, lock)
-            self._tell(queue, queue.blocking_holders(lock))
+            self._notify_holders(queue, queue.blocking_holders(lock))
             raise fail(errno.EAGAIN, gfid)
         answer: ReplyFuture[Acknowledged] = ReplyFuture()
         self._wait(queue, lock, answer, Acknowledged())
-        self._tell(queue, queue.blocking_holders(lock))
+        self._notify_holders(queue, queue.blocking_holders(lock))
         return answer
 
     def _unlock(self, call: Call, home: dict[Gfid, Queue], gfid: Gfid, lock: Lock) -> ReadyReply[Acknowledged]:
@@ -624,19 +624,19 @@ class LockTable:
         """Notify the holders of newly granted `locks` that other requests are already waiting for."""
         if queue.home is not self._files:
             wanted = [lock for lock in locks if any(other.excludes(lock) for other in queue.waiting)]
-            self._tell(queue, [lock for lock in wanted if lock in queue.held])
+            self._notify_holders(queue, [lock for lock in wanted if lock in queue.held])
 
-    def _tell(self, queue: Queue, holders: list[Lock]) -> None:
+    def _notify_holders(self, queue: Queue, holders: list[Lock]) -> None:
         """Send a contention notice for each of these locks, at most once per `notice_delay`."""
         if self.on_contention is None:
             return
         now, names = self._now(), queue.home is self._entries
-        told: set[tuple[str, str, bytes]] = set()
+        notices: set[tuple[str, str, bytes]] = set()
         for lock in holders:
             if lock.notified_at + self.notice_delay <= now:
                 lock.notified_at = now
-                told.add((lock.client, lock.domain, lock.name or b""))
-        for client, domain, name in sorted(told):
+                notices.add((lock.client, lock.domain, lock.name or b""))
+        for client, domain, name in sorted(notices):
             self.on_contention(queue.gfid, domain, name if names else None, client)
 
     # --- fcntl -------------------------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.runtime.mounts import may_hang
-from volgraph.graph.runtime.syscalls import Disk, folder_of
+from volgraph.graph.runtime.syscalls import Disk, runtime_dir_of
 
 SOCKET_NAME = "volgraph.sock"
 
@@ -35,4 +35,4 @@ def on_network_filesystem(directory: str) -> bool:
 def fallback_socket_path(directory: str, uid: int) -> str:
     """Return the socket path, in a per-user directory, for a brick that may hang or has no sockets (exFAT)."""
     place = os.path.abspath(directory) if on_network_filesystem(directory) else os.path.realpath(directory)
-    return f"{folder_of(uid)}/{hashlib.sha256(os.fsencode(place)).hexdigest()[:32]}.sock"
+    return f"{runtime_dir_of(uid)}/{hashlib.sha256(os.fsencode(place)).hexdigest()[:32]}.sock"

@@ -6,7 +6,7 @@ from typing import Any
 
 from tests.support.commands import shell
 from tests.support.docs import code_blocks
-from volgraph.translators.cluster.unify.scheduler import Room
+from volgraph.translators.cluster.unify.scheduler import Capacity
 
 BLOCKS = code_blocks("docs/guide/unify.md")
 
@@ -24,6 +24,6 @@ def test_pool_guide_commands_print_documented_output(tmp_path: Path) -> None:
 def test_example_placement_policy_prefers_smallest_child() -> None:
     names: dict[str, Any] = {}
     exec(dict(BLOCKS)["python"], names)
-    large, small = Room("large", total=2), Room("small", total=1)
+    large, small = Capacity("large", total=2), Capacity("small", total=1)
 
     assert names["smallest"]([large, small], b"file", bytes(16), Random()) == [small, large]

@@ -23,7 +23,7 @@ from tests.support.sharing.scene import SPEC, STRANGER, Program, program, write_
 from tests.support.status import findings
 from tests.support.status import status as status_of_spec
 from tests.support.waiting import until, wait_until
-from volgraph.graph.runtime.syscalls import folder_of
+from volgraph.graph.runtime.syscalls import runtime_dir_of
 from volgraph.sharing import acquire, address, client
 from volgraph.sharing.fingerprint import described
 from volgraph.translators import Posix
@@ -167,7 +167,7 @@ def test_worker_mode_mirror_is_shared_through_fallback_socket(spec: str, tmp_pat
     (tmp_path / "mirror.vol").write_text(
         SPEC.replace("  option directory", "  option io-mode worker\n  option directory")
     )
-    socket_directory = Path(folder_of(os.geteuid()))
+    socket_directory = Path(runtime_dir_of(os.geteuid()))
     with program(spec):
         assert not list(tmp_path.glob("*/.glusterfs/*.sock"))
         with volgraph.open_sync(spec) as vol:

@@ -14,7 +14,7 @@ DISK = bytes(range(16))
 
 def test_others_see_a_note_only_when_it_is_written_and_locked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clients, "runtime_dir", lambda: str(tmp_path))
-    monkeypatch.setattr(clients, "folder_of", lambda uid: str(tmp_path))
+    monkeypatch.setattr(clients, "runtime_dir_of", lambda uid: str(tmp_path))
     seen: list[list[list[str]]] = []
     real = clients.fcntl.flock
 
@@ -33,7 +33,7 @@ def test_others_see_a_note_only_when_it_is_written_and_locked(tmp_path: Path, mo
 @pytest.mark.parametrize(("ending", "counts"), [(clients.ENDING, True), (clients.EARLY_ENDING, False)])
 def test_a_stopped_program_keeps_out_only_a_copy_that_it_has_refused(tmp_path, monkeypatch, ending, counts):
     monkeypatch.setattr(clients, "runtime_dir", lambda: str(tmp_path))
-    monkeypatch.setattr(clients, "folder_of", lambda uid: str(tmp_path))
+    monkeypatch.setattr(clients, "runtime_dir_of", lambda uid: str(tmp_path))
     note, lock = clients._create_marker(DISK, ["trusted.afr.a"], ending)
     with subprocess.Popen(["sleep", "60"]) as writer:
         try:

@@ -28,7 +28,7 @@ from volgraph.translators.storage.posix.disk.brick import Brick
 from volgraph.translators.storage.posix.disk.create import Creation
 from volgraph.translators.storage.posix.disk.handles import HandlesToSync, handle_name
 from volgraph.translators.storage.posix.disk.index import XattrWriter
-from volgraph.translators.storage.posix.disk.lockfile import Owner
+from volgraph.translators.storage.posix.disk.lockfile import BrickOwner
 from volgraph.translators.storage.posix.disk.metadata import InodeMetadata
 from volgraph.translators.storage.posix.disk.paths import Found, Place, Where
 from volgraph.translators.storage.posix.disk.sidecar import SidecarMetadata
@@ -131,7 +131,7 @@ def _named_before_it_is_whole() -> AbstractContextManager[object]:
 
 @contextmanager
 def _clean_before_the_sync() -> Iterator[None]:
-    def release(self: Owner) -> None:
+    def release(self: BrickOwner) -> None:
         if self.fd >= 0:
             self._write(clean=True)
             self.disk.syncfs(self.fd)
@@ -140,18 +140,18 @@ def _clean_before_the_sync() -> Iterator[None]:
     async def at_once(self: Posix) -> bool:
         return True
 
-    with mock.patch.object(Owner, "release", release), mock.patch.object(Posix, "_write_back", at_once):
+    with mock.patch.object(BrickOwner, "release", release), mock.patch.object(Posix, "_write_back", at_once):
         yield
 
 
 def _owner_is_not_synced() -> AbstractContextManager[object]:
-    write = Owner._write
+    write = BrickOwner._write
 
-    def unsynced(self: Owner, clean: bool) -> None:
+    def unsynced(self: BrickOwner, clean: bool) -> None:
         with mock.patch.object(type(self.disk), "fsync", return_value=None):
             write(self, clean)
 
-    return mock.patch.object(Owner, "_write", unsynced)
+    return mock.patch.object(BrickOwner, "_write", unsynced)
 
 
 def _mode_file_is_not_synced() -> AbstractContextManager[object]:
@@ -165,7 +165,7 @@ def _mode_file_is_not_synced() -> AbstractContextManager[object]:
 
 
 def _begins_unsynced() -> AbstractContextManager[object]:
-    return mock.patch.object(Owner, "begin", lambda self: self._write(clean=False))
+    return mock.patch.object(BrickOwner, "begin", lambda self: self._write(clean=False))
 
 
 def _trees_go_piecemeal() -> AbstractContextManager[object]:

@@ -118,7 +118,7 @@ async def test_concurrent_lookups_repair_directory_missing_on_one_child() -> Non
         async with unified(disks=disks) as bench:
             await bench.mkdir("d")
             await bench.mkdir("d/in")
-        disks.children[1].take_away(disks.children[1].root.names[b"d"], b"in", 0)
+        disks.children[1].remove_entry(disks.children[1].root.names[b"d"], b"in", 0)
         async with concurrent_clients(3, seed, disks) as benches:
             assert await concurrently(*(each.find("d/in") for each in benches)) == [None] * 3
             assert breaches(disks) == []

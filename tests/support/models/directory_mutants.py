@@ -27,7 +27,7 @@ class ForgetsTheReplaced(Memory):
         def drop(parent: Any, name: bytes, now: int) -> None:
             parent.drop(name)
 
-        with mock.patch.object(self.store, "take_away", drop):
+        with mock.patch.object(self.store, "remove_entry", drop):
             return super().rename(call, old, new)
 
 

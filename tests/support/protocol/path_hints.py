@@ -12,10 +12,10 @@ from tests.support.protocol.simulated import CALL
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Gfid, Graph, Loc
 from volgraph.graph.features import PathHint
-from volgraph.graph.xdata import WAY_KEY
+from volgraph.graph.xdata import PATH_HINT_KEY
 from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.protocol.client.connection import Calls
-from volgraph.translators.protocol.wire.extensions import GLANCES, read_paths
+from volgraph.translators.protocol.wire.extensions import RESOLVE, read_paths
 from volgraph.translators.protocol.wire.procedures import PROCEDURES
 from volgraph.translators.protocol.wire.xdr import Reader
 
@@ -58,7 +58,7 @@ def count_messages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     def counted(self: Client, procedure: Any, call: Call, *args: Any) -> Any:
         if procedure.fop == "lookup":
-            sent.append("way" if call.asked(WAY_KEY) else "name")
+            sent.append("way" if call.asked(PATH_HINT_KEY) else "name")
         return wind(self, procedure, call, *args)
 
     monkeypatch.setattr(Client, "_wind", counted)
@@ -71,7 +71,7 @@ def record_messages(monkeypatch):
     send = Calls._send_request
 
     def recorded(self, pending, procedure, call, owner, body, payload):
-        if procedure == GLANCES:
+        if procedure == RESOLVE:
             sent.append(len(read_paths(Reader(body))[1]))
         elif procedure in PROCEDURES:
             sent.append(PROCEDURES[procedure].fop)

@@ -396,24 +396,24 @@ async def place_of(children: Children, call: Call, gfid: Gfid) -> Translator | N
 # that name in the same message.
 
 
-async def hinted_lookup(children: Children, call: Call, way: PathHint) -> LookedUp:
+async def hinted_lookup(children: Children, call: Call, hint: PathHint) -> LookedUp:
     """Look up a `HintedLoc`."""
-    last = way[-1]
+    last = hint[-1]
     directory = children.known.known(last.parent)
     hashed = None
-    if len(way) > 1 and directory is not None and directory.layout is not None:
+    if len(hint) > 1 and directory is not None and directory.layout is not None:
         hashed = child_for(directory.layout, children.hash_of(last.name))
     if hashed is None or hashed.state is not State.UP:
-        return await lookup_components(children.node, call, way)
+        return await lookup_components(children.node, call, hint)
     reported: Outcome[LookedUp] = Outcome(hashed)
     try:
-        reported.value = await lookup_path(hashed, asking(call), way)
+        reported.value = await lookup_path(hashed, asking(call), hint)
     except FileNotFoundError as error:
         reported.error = error
     except OSError as error:
         if error.errno != errno.ENOTCONN:
             raise
-        return await lookup_components(children.node, call, way)
+        return await lookup_components(children.node, call, hint)
     if reported.value is not None and (answer := reply_from_hashed(children, hashed, reported.value)) is not None:
         return answer
     return (await find(children, call, last, answers={hashed: reported})).answer

@@ -369,14 +369,14 @@ async def put_directory(members: Members, refused: Outcome[Made], call: Call, lo
     child, gfid = refused.child, call.asked("gfid-req")
     assert isinstance(gfid, bytes)
     try:
-        if not await _taken_over(members, child, loc, Gfid(gfid)):
+        if not await _take_over_directory(members, child, loc, Gfid(gfid)):
             refused.value = await displacing_orphan(members, child, loc, lambda: child.mkdir(call, loc, mode, umask))
         refused.error = None
     except OSError as error:
         refused.error = error
 
 
-async def _taken_over(members: Members, child: Translator, loc: Loc, gfid: Gfid) -> bool:
+async def _take_over_directory(members: Members, child: Translator, loc: Loc, gfid: Gfid) -> bool:
     """Assign `gfid` to a directory that was created out of band and has none. Return False for any other object.
 
     Also return True if the object already has this gfid.

@@ -284,14 +284,16 @@ async def identify_children(members: Members) -> None:
             await _refuse_older_namespace(members, roots)
             known, comparison = await _update_disk_list(members, roots)
     reasons = dict.fromkeys(roots.older_disks, Quarantine(Cause.ROLLED_BACK))
-    reasons |= {name: await _refined(members, name, quarantine) for name, quarantine in comparison.quarantined.items()}
+    reasons |= {
+        name: await _refine_quarantine(members, name, quarantine) for name, quarantine in comparison.quarantined.items()
+    }
     members.set_quarantined(reasons | roots.unreadable)
     members.disks = {disk.name: disk.id for disk in known or ()}
     _note_drained(members, known or ())
     members.all_identified = not roots.unreadable
 
 
-async def _refined(members: Members, name: str, quarantine: Quarantine) -> Quarantine:
+async def _refine_quarantine(members: Members, name: str, quarantine: Quarantine) -> Quarantine:
     """Turn `BLANK` into `OTHER_POOL` if the child's disk has an id from another unify in the spec."""
     if quarantine.cause is not Cause.BLANK:
         return quarantine
@@ -350,7 +352,7 @@ async def accept(members: Members, name: str) -> None:
             raise members.offline_error([members.by_name[name]])
         is_copy = False
         if (quarantine := compare_ids(known, found).quarantined.get(name)) is not None:
-            quarantine = await _refined(members, name, quarantine)
+            quarantine = await _refine_quarantine(members, name, quarantine)
             is_copy = quarantine.cause is Cause.CLONED
             if is_copy and await _share_storage(members, name, quarantine.detail):
                 quarantine = Quarantine(Cause.SAME_DISK, quarantine.detail)
@@ -377,7 +379,7 @@ async def _accept_as_new(members: Members, roots: Roots, name: str) -> None:
         await note_lost(members)
     if roots.numbers[name]:
         await _catch_up(members, name, roots.generations)
-    id = await _give_id(members, name)
+    id = await _assign_id(members, name)
     await _admit(members, [Disk(id, name)], is_new_pool=False)
     await _write(members, [*(disk for disk in known if disk.name != name), Disk(id, name)])
 
@@ -481,31 +483,33 @@ async def clear_adoption(members: Members, checked: Collection[str]) -> None:
     async with membership_locked(members):
         await read_flags(members)
         if members.unadopted.issubset(checked):
-            await _note(members, members.keys.adoption, members.adoption_unfinished, False)
+            await _set_flag(members, members.keys.adoption, members.adoption_unfinished, False)
             members.adoption_unfinished, members.unadopted = False, frozenset()
 
 
 async def note_lost(members: Members) -> None:
     """Record that files may be lost. Every later process reports this until a heal finds all files."""
-    members.may_have_lost = await _note(members, members.keys.lost, members.may_have_lost, True)
+    members.may_have_lost = await _set_flag(members, members.keys.lost, members.may_have_lost, True)
 
 
 async def clear_lost(members: Members) -> None:
     """Clear the flag set by `note_lost`, after a heal has found all files."""
-    members.may_have_lost = await _note(members, members.keys.lost, members.may_have_lost, False)
+    members.may_have_lost = await _set_flag(members, members.keys.lost, members.may_have_lost, False)
 
 
 async def note_too_few_copies(members: Members, are_too_few: bool) -> None:
     """Record whether some files have fewer replicas than their pattern requires, for later processes to report."""
-    members.has_too_few_copies = await _note(members, members.keys.few, members.has_too_few_copies, are_too_few)
+    members.has_too_few_copies = await _set_flag(members, members.keys.few, members.has_too_few_copies, are_too_few)
 
 
 async def note_duplicates(members: Members, are_there: bool) -> None:
     """Record whether two children have different versions of some file, for later processes to report."""
-    members.may_have_duplicates = await _note(members, members.keys.duplicates, members.may_have_duplicates, are_there)
+    members.may_have_duplicates = await _set_flag(
+        members, members.keys.duplicates, members.may_have_duplicates, are_there
+    )
 
 
-async def _note(members: Members, key: str, before: bool, now: bool) -> bool:
+async def _set_flag(members: Members, key: str, before: bool, now: bool) -> bool:
     """Set or clear a flag on the root of the namespace. Return `now`."""
     if now and not before:
         await members.namespace.setxattr(members.own_call(), ROOT_LOC, {key: b"1"})
@@ -580,7 +584,7 @@ async def _update_disk_list(members: Members, roots: Roots) -> tuple[list[Disk],
                 is_current = generations.of(found[name]) <= roots.numbers[name] <= generations.own
                 if not roots.is_rebuilt and not is_current:
                     await _catch_up(members, name, generations)
-                disks.append(Disk(found[name] or await _give_id(members, name), name))
+                disks.append(Disk(found[name] or await _assign_id(members, name), name))
     if disks != known:
         with suppress(OSError):
             await _admit(members, [disk for disk in disks if disk.id and disk.name in comparison.new], is_new_pool)
@@ -683,7 +687,7 @@ async def _catch_up(members: Members, name: str, generations: Generations) -> No
         )
 
 
-async def _give_id(members: Members, name: str) -> str:
+async def _assign_id(members: Members, name: str) -> str:
     child = next(child for child in members.children if child.name == name)
     id = members.new_id()
     await child.setxattr(members.own_call(), ROOT_LOC, {members.keys.disk_id: bytes.fromhex(id)})

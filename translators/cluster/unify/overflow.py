@@ -117,11 +117,11 @@ class Overflow:
         """
         self.scheduler.invalidate_space()
         up = self.members.children_up
-        rooms = await self.scheduler.rooms([*{*up, source}])
+        capacities = await self.scheduler.capacities([*{*up, source}])
         used = min(file.size, file.blocks * 512)
-        needed = max(min(used + length, max(file.size, at + length)), used + rooms[source].free + 1)
-        fitting = [child for child in up if rooms[child].free >= needed and self.members.disk_of(child)]
-        return sorted(fitting, key=lambda child: rooms[child].free, reverse=True)
+        needed = max(min(used + length, max(file.size, at + length)), used + capacities[source].free + 1)
+        fitting = [child for child in up if capacities[child].free >= needed and self.members.disk_of(child)]
+        return sorted(fitting, key=lambda child: capacities[child].free, reverse=True)
 
     async def _names(self, gfid: Gfid, count: int) -> list[Loc]:
         """Return all `count` names of a file. Unless this client created it, that takes a search of the namespace."""

@@ -40,7 +40,7 @@ GROUP = "volgraph.schedulers"
 
 
 @frozen
-class Room:
+class Capacity:
     """What a policy knows about one child.
 
     `total` and `free` are in bytes; both are 0 if the child does not report them. `near` is true if the child is on
@@ -58,7 +58,9 @@ class Room:
         return 1 - self.free / self.total if self.total else 1.0
 
 
-Policy: TypeAlias = Callable[[Sequence[Room], bytes, bytes, Random], Sequence[Room]]
+Room = Capacity  # the released name, which placement policies import
+
+Policy: TypeAlias = Callable[[Sequence[Capacity], bytes, bytes, Random], Sequence[Capacity]]
 """A placement policy.
 
 Its arguments are the children in round-robin order, the file name, the gfid of the parent directory, and a random
@@ -87,55 +89,59 @@ class WeightedChoice(Generic[T]):
         return self._orders[place]
 
 
-def by_free_space(rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random) -> Sequence[Room]:
+def by_free_space(capacities: Sequence[Capacity], name: bytes, directory: bytes, rng: Random) -> Sequence[Capacity]:
     """Choose randomly, weighted by free space. The other children follow, most free space first.
 
     This is stateless, so files from separate commands are spread as well, and all children fill up at about the same
     time.
     """
-    return list(WeightedChoice({room: room.free for room in rooms}).draw(rng)) if len(rooms) > 1 else rooms
+    return (
+        list(WeightedChoice({capacity: capacity.free for capacity in capacities}).draw(rng))
+        if len(capacities) > 1
+        else capacities
+    )
 
 
-def in_turn(rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random) -> Sequence[Room]:
-    return rooms
+def in_turn(capacities: Sequence[Capacity], name: bytes, directory: bytes, rng: Random) -> Sequence[Capacity]:
+    return capacities
 
 
-def at_random(rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random) -> Sequence[Room]:
-    return rng.sample(rooms, len(rooms))
+def at_random(capacities: Sequence[Capacity], name: bytes, directory: bytes, rng: Random) -> Sequence[Capacity]:
+    return rng.sample(capacities, len(capacities))
 
 
-def most_free(rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random) -> Sequence[Room]:
-    return sorted(rooms, key=_BY_FREE, reverse=True)
+def most_free(capacities: Sequence[Capacity], name: bytes, directory: bytes, rng: Random) -> Sequence[Capacity]:
+    return sorted(capacities, key=_BY_FREE, reverse=True)
 
 
-def together(rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random) -> Sequence[Room]:
+def together(capacities: Sequence[Capacity], name: bytes, directory: bytes, rng: Random) -> Sequence[Capacity]:
     """Order by a hash of directory and child, so that a directory's files stay on one child until it is full.
 
     A larger child comes first for more directories.
     """
 
-    def distance(room: Room) -> float:
-        number = int.from_bytes(blake2b(directory + room.name.encode(), digest_size=8).digest(), "big")
-        return -math.log((number + 1) / (2**64 + 1)) / max(room.total, 1)
+    def distance(capacity: Capacity) -> float:
+        number = int.from_bytes(blake2b(directory + capacity.name.encode(), digest_size=8).digest(), "big")
+        return -math.log((number + 1) / (2**64 + 1)) / max(capacity.total, 1)
 
-    return sorted(rooms, key=distance)
+    return sorted(capacities, key=distance)
 
 
 def near_first(
-    local: Sequence[str], rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random
-) -> Sequence[Room]:
+    local: Sequence[str], capacities: Sequence[Capacity], name: bytes, directory: bytes, rng: Random
+) -> Sequence[Capacity]:
     """Put the children named in `local` first or, if that is empty, the children on this machine."""
-    near = [room for room in rooms if (room.name in local if local else room.near)]
-    far = [room for room in rooms if room not in near]
+    near = [capacity for capacity in capacities if (capacity.name in local if local else capacity.near)]
+    far = [capacity for capacity in capacities if capacity not in near]
     return [*by_free_space(near, name, directory, rng), *by_free_space(far, name, directory, rng)]
 
 
 def by_pattern(
-    cases: Sequence[Case], rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random
-) -> Sequence[Room]:
+    cases: Sequence[Case], capacities: Sequence[Capacity], name: bytes, directory: bytes, rng: Random
+) -> Sequence[Capacity]:
     """Order by free space, among the children that the patterns select for this file."""
-    group = group_for(cases, [room.name for room in rooms], name)
-    return by_free_space([room for room in rooms if room.name in group], name, directory, rng)
+    group = group_for(cases, [capacity.name for capacity in capacities], name)
+    return by_free_space([capacity for capacity in capacities if capacity.name in group], name, directory, rng)
 
 
 def group_for(cases: Sequence[Case], children: Sequence[str], name: bytes) -> Sequence[str]:
@@ -218,12 +224,12 @@ def policy_named(name: str) -> Policy:
 
 
 def _ask_plugin(
-    scheduler: str, policy: Policy, rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random
-) -> Sequence[Room]:
-    """Call a plug-in policy. Raise EIO if it fails or returns anything but a subset of `rooms`."""
+    scheduler: str, policy: Policy, capacities: Sequence[Capacity], name: bytes, directory: bytes, rng: Random
+) -> Sequence[Capacity]:
+    """Call a plug-in policy. Raise EIO if it fails or returns anything but a subset of `capacities`."""
     try:
-        chosen = list(policy(rooms, name, directory, rng))
-        if all(room in rooms for room in chosen):
+        chosen = list(policy(capacities, name, directory, rng))
+        if all(capacity in capacities for capacity in chosen):
             return chosen
         why = "it returned a child that it was not offered"
     except Exception as error:  # a plug-in may raise anything
@@ -249,15 +255,15 @@ class Scheduler:
     last: Translator | None = None
     """The child that received the last file."""
     rng: Random = field(factory=Random)
-    _rooms: Mapping[Translator, Room] = {}
-    _all: Sequence[Room] = ()
-    """`_rooms` in the order of the children, if all of them were up when `Members.state_changes` was `_all_at`."""
+    _capacities: Mapping[Translator, Capacity] = {}
+    _all: Sequence[Capacity] = ()
+    """`_capacities` in the order of the children, if all of them were up when `Members.state_changes` was `_all_at`."""
     _all_at: int = 0
     _weighted: WeightedChoice[Translator] | None = None
     """The default policy's weighted choice over `_all`."""
     _least_free: float = -1
     """The lowest free space of any child, or -1 if a child is nearly full."""
-    _spare: float = 0
+    _headroom: float = 0
     """How many bytes can be written before another child may become nearly full."""
     _known_until: float = 0.0
     _known_at: int = 0
@@ -269,7 +275,9 @@ class Scheduler:
         if not self._all or self._all_at != members.state_changes or members.draining or members.quarantined:
             return None
         is_known = members.leases.number == self._known_at and members.clock.monotonic() < self._known_until
-        has_space = members.last_size <= self._least_free and members.filled_in_all + members.last_size <= self._spare
+        has_space = (
+            members.last_size <= self._least_free and members.filled_in_all + members.last_size <= self._headroom
+        )
         if is_known and has_space and self._weighted is not None:  # fast path for the common case
             return self._weighted.draw(self.rng)
         if not self._are_known(members.children):
@@ -280,16 +288,16 @@ class Scheduler:
         """Return the candidate children for a new file, best first. Raise ENOTCONN if there are none."""
         return (not besides and self.known_order(loc)) or self._in_order(await self._offered(besides), loc)
 
-    def _in_order(self, offered: Sequence[Room], loc: Loc) -> list[Translator]:
+    def _in_order(self, offered: Sequence[Capacity], loc: Loc) -> list[Translator]:
         members = self.members
         chosen = self.policy(offered, loc.name, loc.parent, self.rng) if offered else ()
         if not chosen:
             raise fail(errno.ENOTCONN, f"{members.name}: no eligible child for this file is online")
         if members.last_size > self._least_free:
             chosen = sorted(chosen, key=self._is_nearly_full)
-        return [members.by_name[room.name] for room in chosen]
+        return [members.by_name[capacity.name] for capacity in chosen]
 
-    async def _offered(self, besides: Collection[Translator]) -> Sequence[Room]:
+    async def _offered(self, besides: Collection[Translator]) -> Sequence[Capacity]:
         """Return the children that may receive a file, in round-robin order."""
         members = self.members
         up, state_changes = members.children_up, members.state_changes
@@ -297,14 +305,14 @@ class Scheduler:
         left_out = {*besides, *(child for child in in_turn if child not in up or child.name in self.read_only)}
         in_turn = tuple(child for child in in_turn if child not in left_out)
         alone = len(members.children) == 1
-        rooms = {child: Room(child.name) for child in in_turn} if alone else await self.rooms(in_turn)
+        capacities = {child: Capacity(child.name) for child in in_turn} if alone else await self.capacities(in_turn)
         if not (left_out or alone):
-            self._all, self._all_at = [rooms[child] for child in members.children], state_changes
-            weights = {child: rooms[child].free for child in in_turn}
+            self._all, self._all_at = [capacities[child] for child in members.children], state_changes
+            weights = {child: capacities[child].free for child in in_turn}
             self._weighted = WeightedChoice(weights) if self.policy is by_free_space else None
         # the turn may have advanced meanwhile
         by_now = (*members.children[self.turn :], *members.children[: self.turn])
-        return [rooms[child] for child in by_now if child not in left_out and child.name not in members.draining]
+        return [capacities[child] for child in by_now if child not in left_out and child.name not in members.draining]
 
     def placed(self, child: Translator) -> None:
         """Record that `child` gets a file. Call this before any await, or concurrent creates all get the same turn."""
@@ -320,20 +328,20 @@ class Scheduler:
     def turn(self, number: int) -> None:
         self.last = self.members.children[number - 1]
 
-    async def rooms(self, children: Sequence[Translator]) -> Mapping[Translator, Room]:
+    async def capacities(self, children: Sequence[Translator]) -> Mapping[Translator, Capacity]:
         """Return the space of these children, cached for at most `REFRESH_SECONDS`."""
         if not self._are_known(children):
             await self._ask(children)
-        return self._rooms
+        return self._capacities
 
     def _are_known(self, children: Sequence[Translator]) -> bool:
         members = self.members
         # A new lease may mean that a migration has ended, after which a child may be closed to new files.
         if members.clock.monotonic() >= self._known_until or members.leases.number != self._known_at:
             return False
-        if len(self._rooms) < len(members.children) and not self._rooms.keys() >= set(children):
+        if len(self._capacities) < len(members.children) and not self._capacities.keys() >= set(children):
             return False
-        if members.filled_in_all + members.last_size <= self._spare:
+        if members.filled_in_all + members.last_size <= self._headroom:
             return True
         return not any(map(self._may_have_filled_up, children))
 
@@ -346,12 +354,17 @@ class Scheduler:
         outcomes = await fan_out(children, Translator.statfs, members.own_call(), ROOT_LOC)
         with suppress(OSError):
             await draining
-        self._rooms, self._all = {each.child: _room(each) for each in outcomes}, ()
-        rooms = self._rooms.values()
-        has_full = any(map(self._is_nearly_full, rooms))
-        self._least_free = -1 if has_full else min((room.free for room in rooms), default=-1)
-        self._spare = min(
-            (room.free - room.total * LEAST_FREE for room in rooms if not self._is_nearly_full(room)), default=0
+        self._capacities, self._all = {each.child: _capacity(each) for each in outcomes}, ()
+        capacities = self._capacities.values()
+        has_full = any(map(self._is_nearly_full, capacities))
+        self._least_free = -1 if has_full else min((capacity.free for capacity in capacities), default=-1)
+        self._headroom = min(
+            (
+                capacity.free - capacity.total * LEAST_FREE
+                for capacity in capacities
+                if not self._is_nearly_full(capacity)
+            ),
+            default=0,
         )
         self._known_until, self._known_at = now + REFRESH_SECONDS, lease
 
@@ -359,25 +372,25 @@ class Scheduler:
         """Invalidate the cached free space."""
         self._known_until = 0.0
 
-    def _is_nearly_full(self, room: Room, filled: int = 0) -> bool:
+    def _is_nearly_full(self, capacity: Capacity, filled: int = 0) -> bool:
         """Return whether a child is low on space, or cannot fit another file as large as the last one.
 
         In the second case `cp` would fail midway. `filled` is the number of bytes written to the child since it
         reported its free space.
         """
-        left = room.free - filled
-        return left <= room.total * LEAST_FREE or left < self.members.last_size
+        left = capacity.free - filled
+        return left <= capacity.total * LEAST_FREE or left < self.members.last_size
 
     def _may_have_filled_up(self, child: Translator) -> bool:
         """Return whether the files written since the last query may have made the child nearly full."""
-        filled, room = self.members.filled.get(child, 0), self._rooms[child]
-        return self._is_nearly_full(room, filled) and not self._is_nearly_full(room)
+        filled, capacity = self.members.filled.get(child, 0), self._capacities[child]
+        return self._is_nearly_full(capacity, filled) and not self._is_nearly_full(capacity)
 
 
-def _room(outcome: Outcome[Space]) -> Room:
+def _capacity(outcome: Outcome[Space]) -> Capacity:
     """Convert a statfs outcome. A child that reports no space counts as full, and so comes last."""
     child, space = outcome.child, outcome.value
     near = not any(node.remote for node in children_first(child))
     if space is None:
-        return Room(child.name, near=near)
-    return Room(child.name, space.blocks * space.frsize, space.room, near=near)
+        return Capacity(child.name, near=near)
+    return Capacity(child.name, space.blocks * space.frsize, space.room, near=near)

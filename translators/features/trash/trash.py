@@ -721,7 +721,7 @@ class Trash(ChangeHook, Placed):
             if is_outcome_unknown(error) or error.errno not in (*FULL, *GONE):
                 raise
             if error.errno in FULL:
-                await self._give_way(None, needed + ENTRY_BYTES)
+                await self._make_space(None, needed + ENTRY_BYTES)
             if (batch := self._batches.get(call.uid)) is not None:
                 batch.ends = float("-inf")
         try:
@@ -835,7 +835,7 @@ class Trash(ChangeHook, Placed):
             except OSError as error:
                 if error.errno != errno.ENOSPC or is_outcome_unknown(error):
                     raise
-                await self._give_way(fd, needed, expiries)
+                await self._make_space(fd, needed, expiries)
                 if self._expiries == expiries:
                     raise
 
@@ -847,7 +847,7 @@ class Trash(ChangeHook, Placed):
                 async with self.locked("expiry"):
                     self._expiries += await self._expiry.for_space(needed)
 
-    async def _give_way(self, fd: Fd | None, needed: int, expiries: int | None = None) -> None:
+    async def _make_space(self, fd: Fd | None, needed: int, expiries: int | None = None) -> None:
         """Expire items after ENOSPC, unless another task has done so since `_expiries` had the given value."""
         with suppress(OSError):
             async with self.locked("expiry"):

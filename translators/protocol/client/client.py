@@ -71,7 +71,7 @@ from volgraph.graph.runtime.seams import monotonic_here
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of
 from volgraph.graph.status.text import advice
 from volgraph.graph.translator import cluster_above, exporting_server
-from volgraph.graph.xdata import MISSED_KEY, WAY_KEY
+from volgraph.graph.xdata import MISSED_KEY, PATH_HINT_KEY
 from volgraph.translators.storage.locks import LockKeeper, LockStatus
 from volgraph.translators.storage.strict_mode import BrickEndpoint, BrickKind, ModeUser
 
@@ -761,8 +761,8 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
             return Features(checked_lookup=True, inline_contents=self._accepts_contents)
         limits = self._ready.limits
         return Features(
-            resolve=self._resolve if limits.glances else None,
-            batched_resolve=limits.glances,
+            resolve=self._resolve if limits.batched_resolve else None,
+            batched_resolve=limits.batched_resolve,
             checked_lookup=True,
             checked_create=limits.free_paths,
             checked_rename=limits.refuses_others,
@@ -788,7 +788,7 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
         return self._ready is not None and self._ready.limits.known and not self._ready.limits.heals_all
 
     def _resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:
-        if cached or self._ready is None or not self._ready.limits.glances:
+        if cached or self._ready is None or not self._ready.limits.batched_resolve:
             return unresolved(queries)
         if call.groups and not self.send_gids:
             call = attrs.evolve(call, groups=())
@@ -799,14 +799,14 @@ class Client(Translator, Remote, Outlined, Diagnosable, HoldsSecrets, LockKeeper
             return self._lookup_path(call, loc.hint)
         return self._wind(BY_FOP["lookup"], call, loc)
 
-    def _lookup_path(self, call: Call, way: PathHint) -> Awaitable[LookedUp]:
+    def _lookup_path(self, call: Call, hint: PathHint) -> Awaitable[LookedUp]:
         """Look up a path with its path hint, in one message if the server supports that."""
-        if self._ready is None or self._ready.connection is None or len(way) < 2:
-            return lookup_components(self, call, way)
-        if not self._ready.limits.ways or len(way) > PLACES_MAX:
-            return self._lookups.along(self._ready.connection, call, way)
+        if self._ready is None or self._ready.connection is None or len(hint) < 2:
+            return lookup_components(self, call, hint)
+        if not self._ready.limits.path_hints or len(hint) > PLACES_MAX:
+            return self._lookups.along(self._ready.connection, call, hint)
         return self._wind(
-            BY_FOP["lookup"], call.with_xdata({**(call.xdata or {}), WAY_KEY: encode_path_hint(way)}), way[-1]
+            BY_FOP["lookup"], call.with_xdata({**(call.xdata or {}), PATH_HINT_KEY: encode_path_hint(hint)}), hint[-1]
         )
 
     def chain(self, steps: Sequence[Step]) -> Awaitable[Sequence[Outcome[Any]]]:

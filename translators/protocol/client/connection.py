@@ -25,7 +25,7 @@ from volgraph.graph.status import Code
 from volgraph.graph.types import as_buffer
 
 from ..wire import handshake, rpc
-from ..wire.extensions import CHAIN, GLANCES, encode_calls, encode_paths, read_results, read_seen
+from ..wire.extensions import CHAIN, RESOLVE, encode_calls, encode_paths, read_results, read_seen
 from ..wire.handshake import Limits
 from ..wire.procedures import BY_FOP, Procedure
 from ..wire.xdr import Reader, Records
@@ -95,7 +95,7 @@ class QueuedCall(NamedTuple):
     payload: Buffer
 
 
-class Owner(Protocol):
+class ConnectionOwner(Protocol):
     """The interface that a connection needs from the client that opened it."""
 
     name: str
@@ -113,7 +113,12 @@ class Calls:
     """
 
     def __init__(
-        self, owner: Owner, now: Callable[[], float], ping_timeout: float, frame_timeout: float, lease: float = 0
+        self,
+        owner: ConnectionOwner,
+        now: Callable[[], float],
+        ping_timeout: float,
+        frame_timeout: float,
+        lease: float = 0,
     ) -> None:
         self.ended: ReplyFuture[str] = ReplyFuture()
         self.connection: Connection | None = None
@@ -278,7 +283,7 @@ class Calls:
         body = encode_paths(call.xdata, paths)
         self._check_size("resolve", body)
         pending = Pending(partial(read_seen, len(paths)), self._now(), size=0)
-        self._send_or_queue(pending, GLANCES, call, owner, body, b"")
+        self._send_or_queue(pending, RESOLVE, call, owner, body, b"")
         return pending
 
     def _check_size(self, what: str, body: bytes, payload: Buffer = b"") -> None:

@@ -15,7 +15,7 @@ from volgraph.graph._attrs import frozen
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.net.base import Network
 from volgraph.graph.runtime.seams import Clock, Seams
-from volgraph.graph.runtime.syscalls import folder_of, runtime_dir
+from volgraph.graph.runtime.syscalls import runtime_dir, runtime_dir_of
 from volgraph.graph.status import Remedy, cause_of, refusal, with_remedies
 
 from ..wire import codecs, handshake, rpc
@@ -328,4 +328,4 @@ def _is_simulated(client: Client) -> bool:
 
 def _marker_path(client: Client) -> str:
     endpoint = client.endpoint
-    return f"{folder_of(os.geteuid())}/{endpoint.host.replace('/', '%')}:{endpoint.port or ''}.silent"
+    return f"{runtime_dir_of(os.geteuid())}/{endpoint.host.replace('/', '%')}:{endpoint.port or ''}.silent"

@@ -83,7 +83,7 @@ class ForwardedLocks:
 
             def settled() -> None:
                 tracked.in_flight -= is_fcntl
-                self._waits_no_more(call.client, pending)
+                self._forget_waiter(call.client, pending)
                 try:
                     pending.result()
                 except OSError:
@@ -105,7 +105,7 @@ class ForwardedLocks:
         if not locks:
             del self._by_client[client]
 
-    def _waits_no_more(self, client: str, pending: Pending) -> None:
+    def _forget_waiter(self, client: str, pending: Pending) -> None:
         waiting = self._waiting.get(client, {})
         if waiting.pop(pending, None) is not None and not waiting:
             del self._waiting[client]

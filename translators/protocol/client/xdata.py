@@ -101,18 +101,18 @@ class SharedLookups:
         self._among: object | None = None
         """Identifies the batch of unsent messages that these lookups are in. None if the connection exposes none."""
 
-    def along(self, connection: Connection, call: Call, way: PathHint) -> ReplyFuture[LookedUp]:
+    def along(self, connection: Connection, call: Call, hint: PathHint) -> ReplyFuture[LookedUp]:
         """See `lookup_path`."""
         among, self._among = self._among, None
         if among is None or among is not getattr(connection, "held_back", None):
             self._unsent.clear()
         connection.hold()
         coming = []
-        for place in way[:-1]:
+        for place in hint[:-1]:
             key = place.parent, place.name, call.uid, call.gid, call.pid, *call.groups
             if key not in self._unsent:
                 self._unsent[key] = self._lookup(call.with_xdata(None), Loc(NULL_GFID, place.parent, place.name))
             coming.append(self._unsent[key])
-        coming.append(self._lookup(call, way[-1]))
+        coming.append(self._lookup(call, hint[-1]))
         self._among = getattr(connection, "held_back", None)
-        return verify_path_hint(way, coming)
+        return verify_path_hint(hint, coming)

@@ -35,7 +35,7 @@ from volgraph.graph.xdata import CHECKED_CREATE_KEY, STRICT_KEY
 from ..client.fds import REOPENING
 from ..gluster_compat import HEALER_FOPS, AnnouncedNames, NestedKeyMap, nested_names
 from ..wire import codecs, handshake, rpc
-from ..wire.extensions import CHAIN, GLANCES
+from ..wire.extensions import CHAIN, RESOLVE
 from ..wire.fields import DOTS
 from ..wire.procedures import PROCEDURES, RESULT, Procedure
 from ..wire.rpc import Accept, CallHeader
@@ -140,7 +140,7 @@ class Dispatcher:
         if procedure is None:
             if header.procedure == CHAIN:
                 ServedChain(self, header).begin(reader)
-            elif header.procedure == GLANCES:
+            elif header.procedure == RESOLVE:
                 serve_resolve(self, header, reader)
             elif header.procedure:
                 self.send((rpc.reply(header.xid, 0, Accept.PROCEDURE_UNKNOWN),))
@@ -202,7 +202,7 @@ class Dispatcher:
         if call.xdata and CHECKED_CREATE_KEY in call.xdata and procedure.fop in ("create", "mknod"):
             require_free_path(self, call, args[0])
         if procedure.opens:
-            self.fds.check_room()
+            self.fds.check_capacity()
             flags = args[1] if len(args) > 1 else 0
             args.append(Fd(args[0].gfid, flags, is_dir=procedure.fop == "opendir"))
         if procedure.fop == "xattrop":

@@ -52,8 +52,8 @@ from volgraph.graph.xdata import (
     HEAL_KEY,
     KNOWING_KEY,
     NOT_KNOWING_KEY,
+    PATH_HINT_KEY,
     STATUS_KEY,
-    WAY_KEY,
 )
 from volgraph.translators.base.exchange import behind
 
@@ -269,14 +269,14 @@ def _resolve_now(serving: ResolveOwner, call: Call, paths: Sequence[PathQuery]) 
 
 def serve_hinted_lookup(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[LookedUp] | None:
     """Run a lookup along its path hint. Return None if it has none."""
-    way = call.asked(WAY_KEY)
-    if way is None:
+    hint = call.asked(PATH_HINT_KEY)
+    if hint is None:
         return None
-    if not isinstance(way, bytes):
+    if not isinstance(hint, bytes):
         raise ProtocolError("a path hint that is not bytes")
     call.xdata = xdata = dict(call.xdata or {})
-    del xdata[WAY_KEY]
-    return lookup_path(volume, call, decode_path_hint(way, args[0]))
+    del xdata[PATH_HINT_KEY]
+    return lookup_path(volume, call, decode_path_hint(hint, args[0]))
 
 
 # --- virtual xattrs ---------------------------------------------------------------------------------------------------

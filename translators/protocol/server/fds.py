@@ -45,7 +45,7 @@ class ServedFds:
             raise fail(errno.EBADF, f"fd {number}")
         return served.fd
 
-    def check_room(self) -> None:
+    def check_capacity(self) -> None:
         """Raise EMFILE if the table is full. Call this before opening an fd."""
         if len(self._by_fd) >= FDS_MAX:
             raise fail(errno.EMFILE)

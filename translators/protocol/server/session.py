@@ -70,7 +70,7 @@ VERSIONS = {
 }
 
 
-class Owner(Protocol):
+class SessionOwner(Protocol):
     """The interface that a session needs from its server."""
 
     name: str
@@ -97,7 +97,7 @@ class Owner(Protocol):
 class Session:
     """The `Receiver` of a server connection. Until the client attaches, only handshake calls and pings are served."""
 
-    def __init__(self, server: Owner, connection: Connection, number: int) -> None:
+    def __init__(self, server: SessionOwner, connection: Connection, number: int) -> None:
         self._server = server
         self.connection = connection
         self.client = f"{server.name}/{number}/{connection.peer}"
@@ -335,10 +335,10 @@ class Session:
             self._records.limit,
             FDS_MAX,
             chain=True,
-            ways=True,
+            path_hints=True,
             brief=True,
             contents=features.inline_contents,
-            glances=serving.supports_resolve,
+            batched_resolve=serving.supports_resolve,
             flush_only_unlocks=features.noop_flush,
             refuses_others=features.checked_rename,
             # A degraded mirror declines every checked create, so the server must be able to withdraw the offer.

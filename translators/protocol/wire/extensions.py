@@ -1,7 +1,7 @@
 """The wire formats of volgraph's protocol extensions: compound requests, batched path resolution and path hints.
 
-A client uses an extension only if the server advertised its key at attach time: `CHAIN_KEY`, `GLANCES_KEY` or
-`WAYS_KEY`, respectively.
+A client uses an extension only if the server advertised its key at attach time: `CHAIN_KEY`, `RESOLVE_KEY` or
+`PATH_HINTS_KEY`, respectively.
 
 The `chain` message is a compound request whose fops are executed in order until one fails. The credential in the header
 applies to all its calls.
@@ -91,12 +91,12 @@ def _count(reader: Reader) -> int:
 
 
 # --- batched path resolution ------------------------------------------------------------------------------------------
-# The `GLANCES` procedure (see `volgraph.graph.features`):
+# The `RESOLVE` procedure (see `volgraph.graph.features`):
 #
 #     request    xdata; the parent gfids, concatenated into one value; the paths, NUL-separated, as one value
 #     reply      one iatt per path. All zeros means no answer, and `FREE` means that the name does not exist
 
-GLANCES = 1025
+RESOLVE = 1025
 """The procedure number, following that of `chain`."""
 GFID_BYTES = 16
 FREE = NULL_GFID + b"\xff" * (IATT_BYTES - GFID_BYTES)
@@ -147,22 +147,22 @@ def read_seen(count: int, reader: Reader) -> Resolved:
 PLACES_MAX = 64
 
 
-def encode_path_hint(way: PathHint) -> bytes:
+def encode_path_hint(hint: PathHint) -> bytes:
     """Encode a path hint. The last component is omitted, because the lookup itself carries it."""
-    return b"".join([place.gfid + place.name + b"/" for place in way[:-1]])
+    return b"".join([place.gfid + place.name + b"/" for place in hint[:-1]])
 
 
 def decode_path_hint(raw: bytes, last: Loc) -> PathHint:
     """Return the directories that are encoded in `raw`, followed by `last`."""
-    way: list[Loc] = []
+    hint: list[Loc] = []
     parent, at = ROOT_GFID, 0
     while at < len(raw):
         end = raw.find(b"/", at + GFID_BYTES)
         gfid, name = Gfid(raw[at : at + GFID_BYTES]), raw[at + GFID_BYTES : end]
         if end < 0 or name in (b"", b".", b"..") or 0 in name:
             raise ProtocolError("a path hint with an empty name")
-        way.append(Loc(gfid, parent, name))
+        hint.append(Loc(gfid, parent, name))
         parent, at = gfid, end + 1
-    if parent != last.parent or len(way) >= PLACES_MAX:
-        raise ProtocolError(f"a path hint of {len(way)} directories that does not lead to the name")
-    return [*way, last]
+    if parent != last.parent or len(hint) >= PLACES_MAX:
+        raise ProtocolError(f"a path hint of {len(hint)} directories that does not lead to the name")
+    return [*hint, last]

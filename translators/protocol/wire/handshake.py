@@ -66,8 +66,8 @@ DIGITS_MAX = 19
 """A limit with this many digits or more is treated as no limit."""
 COMING_UP_KEY = "volgraph-coming-up"
 RECORD_BYTES_KEY, OPEN_FDS_KEY = "volgraph-record-size-max", "volgraph-open-fds-max"
-CHAIN_KEY, WAYS_KEY, BRIEF_KEY = "volgraph-chain", "volgraph-ways", "volgraph-brief"
-CONTENTS_KEY, GLANCES_KEY = "volgraph-contents", "volgraph-glances"
+CHAIN_KEY, PATH_HINTS_KEY, BRIEF_KEY = "volgraph-chain", "volgraph-ways", "volgraph-brief"
+CONTENTS_KEY, RESOLVE_KEY = "volgraph-contents", "volgraph-glances"
 FLUSH_KEY, REFUSES_KEY = "volgraph-flush-only-unlocks", "volgraph-refuses-others"
 FREE_KEY, HEALS_KEY = "volgraph-free-paths", "volgraph-heals"
 HEALS_ALL_KEY = "volgraph-heals-all"
@@ -215,13 +215,13 @@ class Limits:
     open_fds: int = NO_LIMIT
     chain: bool = False
     """The server accepts the `chain` message (see `wire.extensions`)."""
-    ways: bool = False
+    path_hints: bool = False
     """The server accepts lookups with a path hint (see `wire.extensions`)."""
     brief: bool = False
     """The server omits attributes that the caller does not need (see `rpc.BRIEF`)."""
     contents: bool = False
     """A `mknod` may carry the file's contents inline (see `graph.features`)."""
-    glances: bool = False
+    batched_resolve: bool = False
     """The server accepts batched path resolution (see `wire.extensions`)."""
     flush_only_unlocks: bool = False
     """See `Features.noop_flush`."""
@@ -250,10 +250,10 @@ class Limits:
             RECORD_BYTES_KEY: self.record_bytes,
             OPEN_FDS_KEY: self.open_fds,
             CHAIN_KEY: int(self.chain),
-            WAYS_KEY: int(self.ways),
+            PATH_HINTS_KEY: int(self.path_hints),
             BRIEF_KEY: int(self.brief),
             CONTENTS_KEY: int(self.contents),
-            GLANCES_KEY: int(self.glances),
+            RESOLVE_KEY: int(self.batched_resolve),
             FLUSH_KEY: int(self.flush_only_unlocks),
             REFUSES_KEY: int(self.refuses_others),
             FREE_KEY: int(self.free_paths),
@@ -266,7 +266,7 @@ class Limits:
     @classmethod
     def from_options(cls, answered: Mapping[str, bytes]) -> Limits:
         record_bytes, open_fds = (_number(codecs.old_text(answered, key)) for key in (RECORD_BYTES_KEY, OPEN_FDS_KEY))
-        extensions = (CHAIN_KEY, WAYS_KEY, BRIEF_KEY, CONTENTS_KEY, GLANCES_KEY, FLUSH_KEY, REFUSES_KEY, FREE_KEY)
+        extensions = (CHAIN_KEY, PATH_HINTS_KEY, BRIEF_KEY, CONTENTS_KEY, RESOLVE_KEY, FLUSH_KEY, REFUSES_KEY, FREE_KEY)
         knows = (codecs.old_text(answered, key) == "1" for key in extensions)
         is_ours = "transport-ptr" not in answered and _is_uuid(codecs.old_text(answered, "process-uuid") or "")
         heals = {"0": False, "1": True}.get(codecs.old_text(answered, HEALS_KEY) or "")
@@ -375,9 +375,9 @@ def read_volumes_reply(reader: Reader) -> list[str]:
     """Return the sorted volume names, which are empty if glusterd lists none."""
     reader.fixed(RESULT)
     reader.opaque(HANDSHAKE_BYTES_MAX)  # the error message
-    told = codecs.decode_old(reader.opaque(SPEC_BYTES_MAX))
+    values = codecs.decode_old(reader.opaque(SPEC_BYTES_MAX))
     reader.done()
-    return sorted(name for key in told if key != "count" and (name := codecs.old_text(told, key)))
+    return sorted(name for key in values if key != "count" and (name := codecs.old_text(values, key)))
 
 
 # --- lock version and port map ----------------------------------------------------------------------------------------

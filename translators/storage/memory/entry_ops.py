@@ -108,11 +108,11 @@ def _list(node: MemoryNode, call: Call, fd: Fd, size: int, offset: int, with_iat
     else:
         entries = _entries(node, call, directory, offset, with_iatt)
         entry_bytes = ENTRY_BYTES_WITH_IATT if with_iatt else ENTRY_BYTES
-    room = min(size, LISTING_BYTES_MAX)
+    bytes_left = min(size, LISTING_BYTES_MAX)
     found: list[Entry] = []
     for entry in entries:
-        room -= len(entry.name) + entry_bytes
-        if room < 0 and found:
+        bytes_left -= len(entry.name) + entry_bytes
+        if bytes_left < 0 and found:
             return Entries(found)
         found.append(entry)
     return Entries(found, end=True)
@@ -394,7 +394,7 @@ def _to_remove(node: MemoryNode, call: Call, loc: Loc) -> tuple[Inode, Inode]:
 def _remove(node: MemoryNode, call: Call, parent: Inode, name: bytes, xdata: Xdata | None) -> ReadyReply[Removed]:
     before = parent.iatt
     if strict_request(call) is None:
-        node.store.take_away(parent, name, node._now())
+        node.store.remove_entry(parent, name, node._now())
     else:
         inode = parent.names[name]
         node.store.renamed([(parent, name, inode)], node.store.park(parent, name, node._now()))
@@ -439,7 +439,7 @@ def rename(self: MemoryNode, call: Call, old: Loc, new: Loc) -> ReadyReply[Renam
         if replaced is not None:
             gone.append((target, new.name, replaced))
             if strict_request(call) is None:
-                self.store.take_away(target, new.name, now, replaced=True)
+                self.store.remove_entry(target, new.name, now, replaced=True)
             else:
                 come += self.store.park(target, new.name, now)
                 xdata = {**(xdata or {}), **removal_xdata(replaced.gfid, replaced.is_dir or not replaced.st.st_nlink)}

@@ -431,7 +431,7 @@ class MemoryStore:
         if inode.xattrs:
             self.update_index(inode)
 
-    def take_away(self, parent: Inode, name: bytes, now_ns: int, *, replaced: bool = False) -> None:
+    def remove_entry(self, parent: Inode, name: bytes, now_ns: int, *, replaced: bool = False) -> None:
         """Remove a name. Removing the last one frees the object, unless it is open.
 
         `replaced` means that the removal is part of a rename, which the caller journals.

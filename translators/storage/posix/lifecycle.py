@@ -56,7 +56,7 @@ from .disk.health import (
     probe_writable,
     require_in_place,
 )
-from .disk.lockfile import EjectWatch, Owner, lock_new, unlock_new
+from .disk.lockfile import BrickOwner, EjectWatch, lock_new, unlock_new
 from .disk.open import check_file_system, open_brick
 from .disk.records import StampTable
 from .disk.recovery import sweep
@@ -230,7 +230,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
     _real_disk: Disk = attrs.field(init=False, repr=False)
     _opened: Brick | None = attrs.field(init=False, default=None, repr=False)
     """The open brick, whether the node is up or down."""
-    _claimed: Owner | None = attrs.field(init=False, default=None, repr=False)
+    _claimed: BrickOwner | None = attrs.field(init=False, default=None, repr=False)
     """The brick's lock, held here until the brick is opened."""
     _new_fd: int = attrs.field(init=False, default=-1, repr=False)
     """The descriptor that locks a directory until it has become a brick."""
@@ -396,10 +396,10 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable, BrickEndpoint):
             return
         try:
             disk = self.seams.blocking.disk
-            self._claimed = Owner.claim(disk, self.directory)
+            self._claimed = BrickOwner.claim(disk, self.directory)
             if self._claimed is None:
                 self._new_fd = lock_new(disk, self.directory)
-                self._claimed = Owner.claim(disk, self.directory)  # another process may have just made it a brick
+                self._claimed = BrickOwner.claim(disk, self.directory)  # another process may have just made it a brick
         except OSError as error:
             if error.errno == errno.EBUSY:
                 raise

@@ -18,7 +18,7 @@ from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Graph, Loc, ProtocolError
 from volgraph.graph.features import NAMES_MAX, NO_OBJECT, PATH_BYTES_MAX, PATHS_MAX, PathQuery, features_of, resolve
 from volgraph.translators import Afr, Client, Memory, Posix, Server
 from volgraph.translators.protocol.wire import codecs, rpc
-from volgraph.translators.protocol.wire.extensions import GLANCES, encode_paths, read_seen
+from volgraph.translators.protocol.wire.extensions import RESOLVE, encode_paths, read_seen
 from volgraph.translators.protocol.wire.rpc import Accept
 from volgraph.translators.protocol.wire.xdr import Reader, opaque
 
@@ -300,8 +300,8 @@ def test_a_message_that_cannot_be_read_is_refused(body):
     async def test(world):
         peer = await RawPeer(world.network).connect()
         await peer.attach()
-        assert await peer.call(rpc.FOPS_PROGRAM, 400, GLANCES, body) == (Accept.GARBAGE_ARGUMENTS, b"")
-        status, answer = await peer.call(rpc.FOPS_PROGRAM, 400, GLANCES, request(ROOT_GFID, b"..."))
+        assert await peer.call(rpc.FOPS_PROGRAM, 400, RESOLVE, body) == (Accept.GARBAGE_ARGUMENTS, b"")
+        status, answer = await peer.call(rpc.FOPS_PROGRAM, 400, RESOLVE, request(ROOT_GFID, b"..."))
         assert (status, read_seen(1, Reader(answer))) == (Accept.SUCCESS, [NO_OBJECT])
 
     in_a_world(test, "asyncio")

@@ -15,7 +15,7 @@ from tests.support.protocol.simulated import CALL, RawPeer, World, both_backends
 from volgraph import testing
 from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, ChildDown, ChildUp, Gfid, Graph, Loc, fail
 from volgraph.graph.features import lookup_path
-from volgraph.graph.xdata import WAY_KEY
+from volgraph.graph.xdata import PATH_HINT_KEY
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.protocol.wire import handshake, rpc
 from volgraph.translators.protocol.wire.extensions import PLACES_MAX, decode_path_hint, encode_path_hint
@@ -74,7 +74,7 @@ def test_a_way_that_cannot_be_read_is_refused(raw: Any) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
         lookup = BY_FOP["lookup"]
-        body = lookup.encode_request([ENDS_IN_ROOT], lambda fd: -2, {WAY_KEY: raw})
+        body = lookup.encode_request([ENDS_IN_ROOT], lambda fd: -2, {PATH_HINT_KEY: raw})
         assert await peer.call(rpc.FOPS_PROGRAM, 400, lookup.number, body) == (Accept.GARBAGE_ARGUMENTS, b"")
 
     in_a_world(test, "asyncio")
@@ -102,7 +102,7 @@ async def test_each_directory_on_the_way_checks_the_rights_of_the_caller(tmp_pat
 def test_a_path_costs_one_message_to_each_copy(knows_ways: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("VOLGRAPH_DISABLE_FEATURES", "batched_resolve")
     if not knows_ways:
-        monkeypatch.setattr(handshake, "WAYS_KEY", "another-key")
+        monkeypatch.setattr(handshake, "PATH_HINTS_KEY", "another-key")
         monkeypatch.setattr(handshake.Limits, "from_options", lambda answered: handshake.Limits())
 
     async def main() -> list[str]:

@@ -23,7 +23,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Remote, find_all
 from volgraph.graph.logs import get_logger
 from volgraph.graph.net.asyncio import Sockets
-from volgraph.graph.runtime.syscalls import folder_of, runtime_dir
+from volgraph.graph.runtime.syscalls import runtime_dir, runtime_dir_of
 from volgraph.graph.status import Code, Remedy, one_line, refusal
 from volgraph.graph.status.diagnosis import diagnose
 from volgraph.graph.xdata import CLIENTS_KEY, KNOWING_KEY, NOT_KNOWING_KEY
@@ -334,7 +334,7 @@ def _create_marker(disk: bytes, newer: Collection[str], ending: str = ENDING) ->
 
 def _read_markers(disk: bytes) -> Iterator[list[str]]:
     """Yield the contents of running clients' markers for a disk, and delete those of exited clients."""
-    for marker in Path(folder_of(os.geteuid())).glob(f"{disk.hex()}.*{ENDING}"):
+    for marker in Path(runtime_dir_of(os.geteuid())).glob(f"{disk.hex()}.*{ENDING}"):
         with suppress(OSError), marker.open("rb") as file:
             if os.fstat(file.fileno()).st_uid != os.geteuid():
                 continue

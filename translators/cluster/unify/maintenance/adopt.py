@@ -107,7 +107,7 @@ async def adopt_copy(members: Members, child: Translator, loc: Loc) -> str:
             with closing(copy):
                 if old.is_file:
                     await copy.catch_up(old.size)
-                await copy.take_attributes(old)
+                await copy.apply_attributes(old)
                 await copy.sync()
             async with locked(members, (loc,)):
                 if await is_at(members, child, old.gfid, loc):

@@ -309,7 +309,7 @@ class Rescue:
                 if not copy.is_whole:
                     raise CannotMigrate(NOT_READ)
             found = await self._found(iatt.gfid, names[0].path)
-            await copy.take_attributes(iatt if found is None else merged(found.entry.iatt, iatt))
+            await copy.apply_attributes(iatt if found is None else merged(found.entry.iatt, iatt))
             await copy.sync()
             await self._switch(names, target, copy.staged)
         finally:
@@ -479,12 +479,12 @@ class Balancer:
 
 async def _emptier(scheduler: Scheduler, source: Translator, order: Sequence[Translator]) -> Sequence[Translator]:
     """Return the children in `order` with below-average usage, if `source` is more than `EVEN` above average."""
-    rooms = await scheduler.rooms(order)
-    total = sum(room.total for room in rooms.values())
-    full = 1 - sum(room.free for room in rooms.values()) / max(total, 1)
-    if rooms[source].full <= full + EVEN:
+    capacities = await scheduler.capacities(order)
+    total = sum(each.total for each in capacities.values())
+    full = 1 - sum(each.free for each in capacities.values()) / max(total, 1)
+    if capacities[source].full <= full + EVEN:
         return ()
-    return [child for child in order if rooms[child].full < full]
+    return [child for child in order if capacities[child].full < full]
 
 
 async def undo_drain(members: Members, name: str) -> None:

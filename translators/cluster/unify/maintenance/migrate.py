@@ -164,7 +164,7 @@ class Copy:
         one, other = await range_checksums((self.source, self.target), self.call, self.fd, offset, length)
         return one == other
 
-    async def take_attributes(self, iatt: Iatt) -> None:
+    async def apply_attributes(self, iatt: Iatt) -> None:
         """Apply the file's owner, xattrs, mode and times to the copy."""
         call, loc = self.call, Loc(self.made.gfid)
         xattrs = (await self.source.getxattr(call, Loc(self.gfid), None)).values
@@ -400,7 +400,7 @@ class Migration:
                         raise CannotMigrate(
                             f"{self.source.name} returns fewer than its {now.size} bytes; check that disk"
                         )
-                await copy.take_attributes(now)
+                await copy.apply_attributes(now)
                 await self._commit(copy, now)
             return True
 
@@ -434,8 +434,8 @@ class Migration:
                 await unlock_with_retry(members.unify, partial(lock, domain, LockCommand.SET, LockType.UNLOCK))
 
     async def _refuse_locked_file(self, call: Call) -> None:
-        in_the_way = (await self.source.lk(call, Fd(self.gfid), LockCommand.GET, Flock(LockType.WRITE))).flock
-        if in_the_way.type != LockType.UNLOCK:
+        conflicting = (await self.source.lk(call, Fd(self.gfid), LockCommand.GET, Flock(LockType.WRITE))).flock
+        if conflicting.type != LockType.UNLOCK:
             raise CannotMigrate("a process has locked it; stop that process, or retry later")
 
     async def _commit(self, copy: Copy, iatt: Iatt) -> None:

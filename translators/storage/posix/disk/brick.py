@@ -27,7 +27,7 @@ from volgraph.translators.storage.changelog import INDEXES
 
 from .handles import NEW, Directories, Handles, UnsyncedHandles, handle_name, is_directory_handle
 from .index import DiskIndex, XattrWriter
-from .lockfile import Owner
+from .lockfile import BrickOwner
 from .metadata import InodeMetadata
 from .parking import Parking
 from .paths import NOWHERE, READ_DIRECTORY, Found, Place, attempt_if_empty, is_at, itself, link_to, where
@@ -88,8 +88,8 @@ class MovedDirectories:
             self._gone.add(gfid)
         return gfid in self._seen
 
-    def _visit(self, fd: int, gfid: Gfid, way: tuple[bytes, ...]) -> None:
-        """Search below a directory, whose path components from the root are `way`.
+    def _visit(self, fd: int, gfid: Gfid, components: tuple[bytes, ...]) -> None:
+        """Search below a directory, whose path components from the root are `components`.
 
         `gfid` is null if the directory was created out of band. `RESERVED_IN_ROOT` stands for the parking directory.
         """
@@ -97,15 +97,15 @@ class MovedDirectories:
         with brick.disk.scandir(fd) as entries:
             names = [os.fsencode(entry.name) for entry in entries if entry.is_dir(follow_symlinks=False)]
         for name in sorted(names):
-            if self._until is None or time.monotonic() > self._until or len(way) == DEPTH_MAX:
+            if self._until is None or time.monotonic() > self._until or len(components) == DEPTH_MAX:
                 return
-            if way or name != RESERVED_IN_ROOT:
+            if components or name != RESERVED_IN_ROOT:
                 with suppress(OSError):  # no permission, or another process is changing the directory
-                    self._enter(fd, gfid, (*way, name))
+                    self._enter(fd, gfid, (*components, name))
 
-    def _enter(self, above: int, parent: Gfid, way: tuple[bytes, ...]) -> None:
+    def _enter(self, above: int, parent: Gfid, components: tuple[bytes, ...]) -> None:
         brick = self.brick
-        fd = brick.disk.open(way[-1], READ_DIRECTORY, dir_fd=above)
+        fd = brick.disk.open(components[-1], READ_DIRECTORY, dir_fd=above)
         try:
             st = brick.disk.fstat(fd)
             if st.st_dev != brick.device:
@@ -113,21 +113,21 @@ class MovedDirectories:
             gfid, _ = brick.metadata.claim(itself(fd), st, NOWHERE) or (NULL_GFID, False)
             if gfid != NULL_GFID:
                 self._seen.add(gfid)
-                if brick.handles.place(gfid) not in (None, (parent, way[-1])) and not brick.has(gfid):
-                    self._repair(way)
-            self._visit(fd, gfid, way)
+                if brick.handles.place(gfid) not in (None, (parent, components[-1])) and not brick.has(gfid):
+                    self._repair(components)
+            self._visit(fd, gfid, components)
         finally:
             brick.disk.close(fd)
 
-    def _repair(self, way: tuple[bytes, ...]) -> None:
+    def _repair(self, components: tuple[bytes, ...]) -> None:
         """Repair the handles along a path by looking up each component.
 
         An ancestor that was created out of band is assigned a gfid, because a handle refers to its parent by gfid.
         """
         brick, parent = self.brick, ROOT_GFID
-        if way[0] == RESERVED_IN_ROOT:
-            parent, way = PARKING_GFID, way[1:]
-        for name in way:
+        if components[0] == RESERVED_IN_ROOT:
+            parent, components = PARKING_GFID, components[1:]
+        for name in components:
             found = brick.find_and_repair(parent, brick.directory(parent), name)
             if found.gfid == NULL_GFID and not brick.adopt(found, parent, _any_gfid()):
                 return
@@ -173,7 +173,7 @@ class Brick:
     root_fd: int
     fd: int
     device: int
-    owner: Owner
+    owner: BrickOwner
     metadata: InodeMetadata
     index: DiskIndex
     links: bool

@@ -39,7 +39,7 @@ from .space import FULL, Ballast
 # --- the on-disk heal index -------------------------------------------------------------------------------------------
 # In GlusterFS's format, `.glusterfs/indices/{xattrop,dirty}/` holds one link per listed gfid.
 
-FOLDER = b"indices"
+INDEX_DIRECTORY = b"indices"
 _NO_LINK = frozenset((errno.EMLINK, errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS))
 
 
@@ -62,9 +62,9 @@ class DiskIndex:
     def __attrs_post_init__(self) -> None:
         self.listed = {index: {} for index in (*INDEXES, ENTRY_CHANGES)}
         if not self.read_only:
-            for folder in (FOLDER, *(_folder(index) for index in INDEXES)):
+            for directory in (INDEX_DIRECTORY, *(_directory_of(index) for index in INDEXES)):
                 with suppress(FileExistsError):
-                    self.disk.mkdir(folder, 0o700, dir_fd=self.fd)
+                    self.disk.mkdir(directory, 0o700, dir_fd=self.fd)
         for index in INDEXES:
             try:
                 self._read(index)
@@ -73,17 +73,17 @@ class DiskIndex:
                     raise
 
     def _read(self, index: str) -> None:
-        folder = self.disk.open(_folder(index), os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=self.fd)
+        directory = self.disk.open(_directory_of(index), os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=self.fd)
         try:
-            names = self.disk.listdir(folder)
+            names = self.disk.listdir(directory)
         finally:
-            self.disk.close(folder)
+            self.disk.close(directory)
         for name in sorted(names):
             try:
                 self.listed[index][Gfid.from_text(name)] = None
             except ValueError:
                 if name.startswith(f"{index}-"):
-                    self._files[index] = _folder(index) + b"/" + os.fsencode(name)
+                    self._files[index] = _directory_of(index) + b"/" + os.fsencode(name)
 
     def add(self, indexes: Iterable[str], gfid: Gfid) -> None:
         for index in indexes:
@@ -129,7 +129,7 @@ class DiskIndex:
     def _link(self, index: str, entry: bytes) -> None:
         file = self._files.get(index)
         if file is None:
-            file = _folder(index) + f"/{index}-{self.new_gfid().text}".encode()
+            file = _directory_of(index) + f"/{index}-{self.new_gfid().text}".encode()
             self._touch(file)
             self._files[index] = file
         self.disk.link(file, entry, src_dir_fd=self.fd, dst_dir_fd=self.fd, follow_symlinks=False)
@@ -139,13 +139,13 @@ class DiskIndex:
 
 
 @cache
-def _folder(index: str) -> bytes:
-    return FOLDER + b"/" + index.encode()
+def _directory_of(index: str) -> bytes:
+    return INDEX_DIRECTORY + b"/" + index.encode()
 
 
 @lru_cache(maxsize=256)  # an entry is usually dropped soon after it is added
 def _entry(index: str, gfid: Gfid) -> bytes:
-    return _folder(index) + handle_name(gfid)[5:]
+    return _directory_of(index) + handle_name(gfid)[5:]
 
 
 # --- planning counter updates -----------------------------------------------------------------------------------------

@@ -44,7 +44,7 @@ def _busy(record: Mapping[str, str], directory: str, ours: bool) -> DiskBusy:
 
 
 @define(eq=False)
-class Owner:
+class BrickOwner:
     """The lock on a brick, and the state recorded with it.
 
     `suspect` means that an earlier owner did not shut down cleanly, and the machine has rebooted or the disk was
@@ -67,7 +67,7 @@ class Owner:
     """Whether this only holds the lock for the next owner in this process."""
 
     @classmethod
-    def claim(cls, disk: Disk, directory: str) -> Owner | None:
+    def claim(cls, disk: Disk, directory: str) -> BrickOwner | None:
         """Lock a brick before it is opened. Return None if it has never had an owner. Raises EBUSY like `take`."""
         try:
             fd = disk.open(os.path.join(directory, STATE_DIRECTORY, os.fsdecode(FILE_NAME)), os.O_RDWR | os.O_NOFOLLOW)
@@ -76,13 +76,13 @@ class Owner:
         return cls._locked(disk, fd, directory, fcntl.LOCK_EX)
 
     @classmethod
-    def take(cls, disk: Disk, glusterfs_fd: int, directory: str) -> Owner:
+    def take(cls, disk: Disk, glusterfs_fd: int, directory: str) -> BrickOwner:
         """Lock the brick. If another process owns it, raise an EBUSY error that names the process."""
         fd = disk.open(FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=glusterfs_fd)
         return cls._locked(disk, fd, directory, fcntl.LOCK_EX)
 
     @classmethod
-    def lock_shared(cls, disk: Disk, glusterfs_fd: int, directory: str) -> Owner:
+    def lock_shared(cls, disk: Disk, glusterfs_fd: int, directory: str) -> BrickOwner:
         """Take a shared lock for reading. If a process owns the brick, raise an EBUSY error that names it."""
         try:
             fd = disk.open(FILE_NAME, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=glusterfs_fd)
@@ -93,7 +93,7 @@ class Owner:
         return owner
 
     @classmethod
-    def _locked(cls, disk: Disk, fd: int, directory: str, lock: int) -> Owner:
+    def _locked(cls, disk: Disk, fd: int, directory: str, lock: int) -> BrickOwner:
         try:
             try:
                 disk.flock(fd, lock | fcntl.LOCK_NB)
@@ -117,7 +117,7 @@ class Owner:
     @contextmanager
     def reserved(self) -> Iterator[None]:
         """Keep the brick locked after `release`, so that only this process can take it again."""
-        spare = Owner(self.disk, -1 if self.reads or self.fd < 0 else self.disk.dup(self.fd), is_reservation=True)
+        spare = BrickOwner(self.disk, -1 if self.reads or self.fd < 0 else self.disk.dup(self.fd), is_reservation=True)
         _held.add(spare)
         try:
             yield
@@ -181,8 +181,8 @@ def _may_have_lost_cache(disk: Disk, fd: int, last: Mapping[str, str]) -> bool:
 
 def _program(path: str) -> str:
     """Return the program name as the user knows it: `python -m volgraph` runs `volgraph/__main__.py`."""
-    folder, name = os.path.split(path)
-    return os.path.basename(folder) if name == "__main__.py" else path
+    directory, name = os.path.split(path)
+    return os.path.basename(directory) if name == "__main__.py" else path
 
 
 def lock_new(disk: Disk, directory: str) -> int:
@@ -210,7 +210,7 @@ def unlock_new(disk: Disk, fd: int) -> None:
         disk.close(fd)
 
 
-def _holders(disk: Disk, fd: int) -> list[Owner]:
+def _holders(disk: Disk, fd: int) -> list[BrickOwner]:
     """Return the owners in this process that hold the lock on the owner file that is open as `fd`."""
     there = disk.fstat(fd)
     return [owner for owner in list(_held) if owner.fd >= 0 and os.path.samestat(os.fstat(owner.fd), there)]
@@ -222,7 +222,7 @@ def _read(disk: Disk, fd: int) -> Mapping[str, str]:
     return {key: value for key, _, value in lines}
 
 
-_held: weakref.WeakSet[Owner] = weakref.WeakSet()
+_held: weakref.WeakSet[BrickOwner] = weakref.WeakSet()
 
 
 def _in_forked_child() -> None:

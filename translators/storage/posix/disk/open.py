@@ -30,9 +30,9 @@ from .brick import LANDFILL, LINK_REFUSED, UNLINKED, Brick
 from .create import empty_trash
 from .diagnose import LOWER_LAYER, BlankDisk, ReadOnlyDisk, check_no_nested_brick
 from .handles import NEW, STAGED, Handles, handle_name, is_directory_handle
-from .index import FOLDER, DiskIndex
+from .index import INDEX_DIRECTORY, DiskIndex
 from .lockfile import FILE_NAME as OWNER_FILE
-from .lockfile import Owner
+from .lockfile import BrickOwner
 from .metadata import GFID_KEY, InodeMetadata, reset_if_emptied, trusted_allowed
 from .parking import REPLACED
 from .paths import READ_DIRECTORY, itself, where
@@ -104,8 +104,8 @@ def _give(disk: Disk, fd: int, owner: tuple[int, int], above: str = "") -> None:
                 if entry.stat(follow_symlinks=False).st_uid == 0:
                     disk.chown(entry.name, *owner, dir_fd=fd, follow_symlinks=False)
                 if (
-                    os.fsencode(entry.name) in (FOLDER, records.DIRECTORY)
-                    or above == FOLDER.decode()
+                    os.fsencode(entry.name) in (INDEX_DIRECTORY, records.DIRECTORY)
+                    or above == INDEX_DIRECTORY.decode()
                     or (not above and len(entry.name) == 2)
                 ):
                     below = disk.open(entry.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=fd)
@@ -141,14 +141,14 @@ def open_brick(
     volume_id: str | None,
     new_gfid: Callable[[], Gfid],
     or_read: bool = False,
-    claimed: Owner | None = None,
+    claimed: BrickOwner | None = None,
     shares: bool = False,
     dry_run: bool = False,
 ) -> Brick:
     """Open a brick, initializing the directory on first use.
 
     With `or_read`, a brick that cannot be written is opened read-only and unchanged. `claimed` is the brick's lock, if
-    it is already held. For `shares`, see `Owner`. With `dry_run`, any brick is opened read-only, and is not locked
+    it is already held. For `shares`, see `BrickOwner`. With `dry_run`, any brick is opened read-only, and is not locked
     afterwards.
 
     Besides `FileNotFoundError`, `NotADirectoryError` and EROFS, this raises:
@@ -182,7 +182,7 @@ def _open(
     metadata: str,
     volume_id: str | None,
     new_gfid: Callable[[], Gfid],
-    claimed: Owner | None,
+    claimed: BrickOwner | None,
     shares: bool,
 ) -> Brick:
     with ExitStack() as undo:
@@ -199,7 +199,7 @@ def _open(
         if metadata != "xattr" and not _recorded_mode(disk, root_fd, fd):
             _chown_new_brick(disk, root_fd, fd)
         disk = disk_for_owner(disk, fd)
-        owner = claimed or Owner.take(disk, fd, directory)
+        owner = claimed or BrickOwner.take(disk, fd, directory)
         undo.callback(owner.abandon)
         owner.shares = shares
         mode = _metadata_mode(disk, directory, root_fd, fd, metadata)
@@ -228,7 +228,7 @@ def _open_dry(
     metadata: str,
     volume_id: str | None,
     new_gfid: Callable[[], Gfid],
-    claimed: Owner | None,
+    claimed: BrickOwner | None,
 ) -> Brick:
     """Open a brick without writing to it. Raise the errors of `_open`, except those that only a write reveals.
 
@@ -285,7 +285,7 @@ def _open_blank(disk: BlankDisk, root_fd: int, new_gfid: Callable[[], Gfid]) -> 
 
     with tempfile.TemporaryDirectory() as empty:
         fd = disk.open(empty, READ_DIRECTORY)
-    owner, index = Owner(disk, -1, swept=True, reads=True), DiskIndex(disk, fd, new_gfid, read_only=True)
+    owner, index = BrickOwner(disk, -1, swept=True, reads=True), DiskIndex(disk, fd, new_gfid, read_only=True)
     return _assemble_brick(disk, disk.dup(root_fd), fd, owner, InodeMetadata(disk), index, links=True)
 
 
@@ -295,7 +295,7 @@ def _open_read_only(
     metadata: str,
     volume_id: str | None,
     new_gfid: Callable[[], Gfid],
-    claimed: Owner | None = None,
+    claimed: BrickOwner | None = None,
 ) -> Brick:
     """Open a brick read-only, without creating or repairing anything."""
     with ExitStack() as undo:
@@ -304,7 +304,7 @@ def _open_read_only(
             fd = _inside(disk, directory, root_fd, undo)
         except FileNotFoundError:
             raise _never_a_brick(directory) from None
-        owner = claimed or Owner.lock_shared(disk, fd, directory)
+        owner = claimed or BrickOwner.lock_shared(disk, fd, directory)
         undo.callback(owner.abandon)
         mode = _recorded_mode(disk, root_fd, fd)
         if not mode:
@@ -325,7 +325,7 @@ def _open_read_only(
 
 
 def _assemble_brick(
-    disk: Disk, root_fd: int, fd: int, owner: Owner, metadata: InodeMetadata, index: DiskIndex, links: bool
+    disk: Disk, root_fd: int, fd: int, owner: BrickOwner, metadata: InodeMetadata, index: DiskIndex, links: bool
 ) -> Brick:
     device, privileged = disk.fstat(root_fd).st_dev, os.geteuid() == 0
     brick = Brick(disk, root_fd, fd, device, owner, metadata, index, links, privileged)

@@ -24,7 +24,7 @@ from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.common.parking import PARKING_GFID, CopyState, parked_name, parse_parked_name
 
 from .handles import NEW, Directories, Handles, sync_directory
-from .lockfile import Owner
+from .lockfile import BrickOwner
 from .metadata import InodeMetadata
 from .paths import READ_DIRECTORY, Found, Place, is_at, is_gone
 from .space import Ballast
@@ -39,7 +39,7 @@ class ParkingBrick(Protocol):
 
     disk: Disk
     fd: int
-    owner: Owner
+    owner: BrickOwner
     metadata: InodeMetadata
     ballast: Ballast
     handles: Handles

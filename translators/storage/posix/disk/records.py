@@ -38,15 +38,15 @@ from volgraph.translators.storage.drift import MirrorClients, Stamp, Stamps
 from volgraph.translators.storage.missed_changes import ChangeJournal, Parts
 
 from .handles import NEW, handle_name
-from .index import FOLDER
+from .index import INDEX_DIRECTORY
 from .paths import Where, itself
 from .space import Ballast
 
 if TYPE_CHECKING:
     import sqlite3
 
-NAMES = FOLDER + b"/" + ENTRY_CHANGES.encode()
-CONTENTS = FOLDER + b"/volgraph-contents"
+NAMES = INDEX_DIRECTORY + b"/" + ENTRY_CHANGES.encode()
+CONTENTS = INDEX_DIRECTORY + b"/volgraph-contents"
 _STAGED = NEW + b"/missed"
 READ_MAX = 4096
 """The size of the entry cache. A heal reads a directory's entries, and soon reads them again to delete them."""
@@ -69,7 +69,7 @@ class DiskChangeJournal(ChangeJournal):
     """Recently read entries, by path."""
 
     def __attrs_post_init__(self) -> None:
-        self._directories, self._files = (_gfids(self._listed(folder)) for folder in (NAMES, CONTENTS))
+        self._directories, self._files = (_gfids(self._listed(directory)) for directory in (NAMES, CONTENTS))
 
     def files(self) -> list[Gfid]:
         return list(self._files)
@@ -77,9 +77,9 @@ class DiskChangeJournal(ChangeJournal):
     def directories(self) -> list[Gfid]:
         return list(self._directories)
 
-    def _listed(self, folder: bytes) -> list[bytes]:
+    def _listed(self, directory: bytes) -> list[bytes]:
         try:
-            fd = self.disk.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=self.fd)
+            fd = self.disk.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=self.fd)
         except FileNotFoundError:
             return []
         try:
@@ -91,7 +91,7 @@ class DiskChangeJournal(ChangeJournal):
         return gfid in self._files or gfid in self._directories
 
     def _names(self, gfid: Gfid) -> Iterable[bytes]:
-        names = self._listed(_folder(gfid)) if gfid in self._directories else []
+        names = self._listed(_directory_of(gfid)) if gfid in self._directories else []
         return [b"", *names] if gfid in self._files else names
 
     def _parts(self, gfid: Gfid, name: bytes) -> Parts:
@@ -143,8 +143,8 @@ class DiskChangeJournal(ChangeJournal):
             return
         except FileNotFoundError:
             pass
-        folder = entry.rpartition(b"/")[0]
-        needed = (NAMES, folder) if folder.startswith(NAMES) else (folder,)
+        directory = entry.rpartition(b"/")[0]
+        needed = (NAMES, directory) if directory.startswith(NAMES) else (directory,)
         for each in needed:
             with suppress(FileExistsError):
                 self.disk.mkdir(each, 0o700, dir_fd=self.fd)
@@ -152,7 +152,7 @@ class DiskChangeJournal(ChangeJournal):
             self.disk.symlink(text, entry, dir_fd=self.fd)
         except OSError:
             with suppress(OSError):
-                self.disk.rmdir(folder, dir_fd=self.fd)  # GlusterFS reads an empty directory as "no name changed"
+                self.disk.rmdir(directory, dir_fd=self.fd)  # GlusterFS reads an empty directory as "no name changed"
             raise
 
     def _drop(self, gfid: Gfid, name: bytes) -> None:
@@ -172,17 +172,17 @@ class DiskChangeJournal(ChangeJournal):
             self._drop(gfid, name)
         if gfid in self._directories:
             with suppress(FileNotFoundError):
-                self.disk.rmdir(_folder(gfid), dir_fd=self.fd)
+                self.disk.rmdir(_directory_of(gfid), dir_fd=self.fd)
             self._directories.remove(gfid)
 
 
 @lru_cache(maxsize=64)
-def _folder(gfid: Gfid) -> bytes:
+def _directory_of(gfid: Gfid) -> bytes:
     return NAMES + handle_name(gfid)[5:]
 
 
 def _entry(gfid: Gfid, name: bytes) -> bytes:
-    return _folder(gfid) + b"/" + name if name else CONTENTS + handle_name(gfid)[5:]
+    return _directory_of(gfid) + b"/" + name if name else CONTENTS + handle_name(gfid)[5:]
 
 
 def _gfids(names: Iterable[bytes]) -> set[Gfid]:

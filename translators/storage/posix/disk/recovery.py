@@ -134,9 +134,9 @@ def _subdirectories(brick: Brick, above: bytes) -> list[bytes]:
 
 
 @contextmanager
-def _listed(brick: Brick, folder: bytes) -> Iterator[Iterator[bytes]]:
+def _listed(brick: Brick, directory: bytes) -> Iterator[Iterator[bytes]]:
     """Provide a lazy iterator over the names in a directory below `.glusterfs`."""
-    fd = brick.disk.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=brick.fd)
+    fd = brick.disk.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=brick.fd)
     try:
         with brick.disk.scandir(fd) as entries:
             yield (os.fsencode(entry.name) for entry in entries)
@@ -174,14 +174,14 @@ def _directory_exists(brick: Brick, gfid: Gfid) -> bool:
 
     Also restores any gfids of the directory and its ancestors that the sidecar has lost.
     """
-    way = [gfid]
-    while brick.directories.known(way[-1]) is None:
-        place = brick.handles.place(way[-1])
-        if place is None or len(way) == DEPTH_MAX:
+    ancestry = [gfid]
+    while brick.directories.known(ancestry[-1]) is None:
+        place = brick.handles.place(ancestry[-1])
+        if place is None or len(ancestry) == DEPTH_MAX:
             return False
-        way.append(place[0])
+        ancestry.append(place[0])
     try:
-        for below in reversed(way[:-1]):
+        for below in reversed(ancestry[:-1]):
             _recognise(brick, below)
     except OSError as error:
         if error.errno not in (errno.ESTALE, errno.ENOTDIR, errno.EXDEV, errno.ENOENT, errno.ELOOP):

@@ -132,12 +132,12 @@ class ListingFops:
     ) -> Entries:
         if slot.names is None or offset == 0:
             slot.names = ListingSnapshot(self._named(slot))
-        room = min(size, LISTING_BYTES_MAX)
+        bytes_left = min(size, LISTING_BYTES_MAX)
         found: list[Entry] = []
         number = max(offset, 0)
         for name, kind in slot.names.behind(number):
-            room -= entry_bytes + len(name)
-            if room < 0 and found:
+            bytes_left -= entry_bytes + len(name)
+            if bytes_left < 0 and found:
                 return Entries(found)
             number += 1
             entry = build(slot, name, kind, number)

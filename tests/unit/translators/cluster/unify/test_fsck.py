@@ -104,7 +104,7 @@ async def test_stray_renamed_on_adoption_keeps_its_extension() -> None:
 async def test_lost_file_is_reported_with_size_until_unlinked() -> None:
     disks = Disks.blank(2)
     await filled(disks)
-    disks.children[0].take_away(disks.children[0].root, b"on0", 0)
+    disks.children[0].remove_entry(disks.children[0].root, b"on0", 0)
     async with unified(disks=disks) as bench:
         assert await run_check(bench) == [Finding("lost", b"/on0", note="3 bytes")]
         await bench.unlink("on0")
@@ -119,7 +119,7 @@ async def test_discard_of_lost_file_yields_to_concurrent_recreate_or_outage(
 ) -> None:
     disks = Disks.blank(2)
     await filled(disks)
-    disks.children[0].take_away(disks.children[0].root, b"on0", 0)
+    disks.children[0].remove_entry(disks.children[0].root, b"on0", 0)
     async with unified(disks=disks) as bench:
         discard = ConsistencyCheck._discard
 
@@ -186,7 +186,7 @@ async def test_check_recreates_location_records_and_missing_directories() -> Non
     await filled(disks)
     for inode in disks.namespace.inodes.values():
         inode.xattrs.pop("trusted.volgraph.one.label", None)
-    disks.children[1].take_away(disks.children[1].root, b"empty", 0)
+    disks.children[1].remove_entry(disks.children[1].root, b"empty", 0)
     async with unified(disks=disks) as bench:
         assert await run_check(bench) == []
         assert breaches(disks) == []

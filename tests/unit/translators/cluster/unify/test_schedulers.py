@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.cluster.unify_bench import Bench, Disks, error_of, unified
 from volgraph.translators.cluster.unify import scheduler as policies
-from volgraph.translators.cluster.unify.scheduler import POLICIES, Policy, Room, by_pattern, cases_of, near_first
+from volgraph.translators.cluster.unify.scheduler import POLICIES, Capacity, Policy, by_pattern, cases_of, near_first
 from volgraph.translators.storage.memory import Memory
 from volgraph.translators.storage.memory.inode import PAGE
 
@@ -19,9 +19,9 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 GIB = 1 << 30
 CANDIDATES = [
-    Room("a", 1000 * GIB, 20 * GIB),
-    Room("b", 1000 * GIB, 500 * GIB, near=False),
-    Room("c", 1000 * GIB, 1000 * GIB, near=False),
+    Capacity("a", 1000 * GIB, 20 * GIB),
+    Capacity("b", 1000 * GIB, 500 * GIB, near=False),
+    Capacity("c", 1000 * GIB, 1000 * GIB, near=False),
 ]
 ALL = ["a", "b", "c"]
 DIRECTORY = bytes(16)
@@ -54,7 +54,7 @@ def test_rr_most_free_random_and_nufa_pick_expected_children() -> None:
 
 def test_together_scheduler_groups_by_directory_weighted_by_disk_size() -> None:
     directories = [number.to_bytes(16, "big") for number in range(600)]
-    candidates = [Room("a", 100 * GIB), Room("b", 200 * GIB)]
+    candidates = [Capacity("a", 100 * GIB), Capacity("b", 200 * GIB)]
     chosen = Counter(
         {policy(candidates, name, each, Random(seed))[0].name for seed, name in enumerate((b"f", b"g"))}.pop()
         for policy in (POLICIES["together"],)
@@ -75,7 +75,7 @@ def test_switch_scheduler_uses_only_children_of_first_matching_pattern() -> None
 
 @pytest.mark.parametrize("name", POLICIES)
 def test_every_scheduler_ranks_every_child(name: str) -> None:
-    for candidates in (CANDIDATES, CANDIDATES[:1], [Room("a"), Room("b")]):
+    for candidates in (CANDIDATES, CANDIDATES[:1], [Capacity("a"), Capacity("b")]):
         assert (
             sorted(POLICIES[name](candidates, b"f", DIRECTORY, Random(2)), key=lambda candidate: candidate.name)
             == candidates
@@ -98,7 +98,7 @@ async def test_plugin_scheduler_is_used_and_its_bugs_become_errors(monkeypatch: 
     own: dict[str, FakeEntryPoint] = {
         "last": FakeEntryPoint(lambda candidates, name, directory, rng: candidates[::-1]),
         "broken": FakeEntryPoint(lambda candidates, name, directory, rng: 1 / 0),
-        "strange": FakeEntryPoint(lambda candidates, name, directory, rng: [Room("elsewhere")]),
+        "strange": FakeEntryPoint(lambda candidates, name, directory, rng: [Capacity("elsewhere")]),
         "none": FakeEntryPoint(None),
     }
     monkeypatch.setattr(policies, "_declared", lambda: own)
