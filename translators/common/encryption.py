@@ -116,11 +116,6 @@ class FileKey:
             raise OSError(errno.EBADMSG, f"block {index} is not authentic") from None
 
 
-def sealed_size(size: int) -> int:
-    """Return the number of stored bytes for `size` bytes of plaintext."""
-    return size and HEADER_BYTES + size + OVERHEAD_BYTES * (size // BLOCK_BYTES + 1)
-
-
 class _Stream:
     """Cuts pieces of any length into numbered blocks."""
 

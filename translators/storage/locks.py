@@ -564,10 +564,6 @@ class LockTable:
                     status |= LockStatus.FCNTL_WANTED if is_fcntl else LockStatus.INTERNAL_WANTED
         return status
 
-    def of_clients(self) -> dict[str, int]:
-        """Return the number of held and waiting locks of each client."""
-        return dict(self._tally.by_client)
-
     @property
     def held(self) -> int:
         """The total number of held locks."""

@@ -186,7 +186,7 @@ class Stacking(RuleBasedStateMachine):
     @invariant()
     def client_counts_match(self) -> None:
         clients = [request.owner[0] for request in self.held + self.waiting]
-        assert self.table.of_clients() == {client: clients.count(client) for client in clients}
+        assert self.table._tally.by_client == {client: clients.count(client) for client in clients}
 
     @invariant()
     def held_and_waiting_locks_match(self) -> None:
@@ -358,7 +358,7 @@ class Fcntl(RuleBasedStateMachine):
         assert found == self.bytes
         assert self.table.held == len(locks)
         assert self.table.lk_count(GFIDS[0]) == len(locks) + len(self.waiting)
-        assert sum(self.table.of_clients().values()) == len(locks) + len(self.waiting)
+        assert sum(self.table._tally.by_client.values()) == len(locks) + len(self.waiting)
 
     @invariant()
     def waiting_requests_match(self) -> None:

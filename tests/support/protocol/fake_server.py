@@ -44,7 +44,7 @@ class Liar:
             return self.attached
         if header.program == rpc.PORTMAP_PROGRAM:
             port = self.ports.get(reader.opaque(100).decode())
-            return handshake.port_reply(0, 0, port) if port else handshake.port_reply(-1, errno.ENOENT, 0)
+            return port_reply(0, 0, port) if port else port_reply(-1, errno.ENOENT, 0)
         return None
 
     def _trailer(self, header: rpc.CallHeader) -> bytes:
@@ -63,3 +63,7 @@ class Liar:
 
 def whole(xid: int, result: bytes) -> bytes:
     return rpc.reply(xid, len(result)) + result
+
+
+def port_reply(op_ret: int, op_errno: int, port: int) -> bytes:
+    return handshake.PORT_REPLY.pack(op_ret, op_errno, 0, port)

@@ -394,10 +394,6 @@ def port_request(brick: str) -> bytes:
     return opaque(text(brick))
 
 
-def port_reply(op_ret: int, op_errno: int, port: int) -> bytes:
-    return PORT_REPLY.pack(op_ret, op_errno, 0, port)
-
-
 def read_port_reply(reader: Reader) -> tuple[int, int, int]:
     """Return `(op_ret, op_errno, port)`."""
     op_ret, op_errno, _, port = reader.fixed(PORT_REPLY)

@@ -7,11 +7,15 @@ import random
 import pytest
 
 from volgraph.translators.common import encryption
-from volgraph.translators.common.encryption import Key, Sealer, Secret, Unsealer, read_secret, sealed_size, unwrap, wrap
+from volgraph.translators.common.encryption import Key, Sealer, Secret, Unsealer, read_secret, unwrap, wrap
 
 MASTER = bytes(range(32))
 KEY = Key(MASTER)
 HEADER, STEP = 32, 4128
+
+
+def sealed_size(size):
+    return size and HEADER + size + (STEP - 4096) * (size // 4096 + 1)
 
 
 def constant(count):

@@ -262,7 +262,7 @@ def test_per_client_lock_limit_spares_other_clients() -> None:
     table.lk(ANN, FILE, SET, Flock(UNLOCK))
     inodelk(table, ANN, start=7, length=1)
 
-    assert table.of_clients() == {"one": 2, "two": 2}
+    assert table._tally.by_client == {"one": 2, "two": 2}
 
 
 @pytest.mark.parametrize("owner", [b"", bytes(8)])

@@ -12,6 +12,7 @@ import pytest
 
 import volgraph
 from tests.support.protocol.authority import Authority
+from tests.support.protocol.fake_server import port_reply
 from tests.support.protocol.simulated import both_backends
 from tests.support.status import health_of
 from volgraph.daemon.daemon import log_state_changes
@@ -74,7 +75,7 @@ class Glusterd:
         if header.program == rpc.DUMP_PROGRAM:
             return handshake.dump_reply(PROGRAMS)
         if header.program == rpc.PORTMAP_PROGRAM:
-            return handshake.port_reply(0 if self.brick_port else -1, 0, self.brick_port)
+            return port_reply(0 if self.brick_port else -1, 0, self.brick_port)
         if header.program == rpc.GLUSTERD_PROGRAM:
             assert record[12:24] == LIST_CALL
             return self.volumes
