@@ -34,6 +34,8 @@ class Step(Enum):
     MERGE = logging.INFO, "merging the directory {path} on {sinks} with that on {source}"
     SAVE = logging.INFO, "saving {path} on {sinks} as a conflict copy, in favour of {source}"
     DROP_DATA = logging.INFO, "dropping the contents of {path} on {sinks}, and keeping those on {source}"
+    ADOPT = logging.INFO, "treating {path} on {sinks} as a version of the one on {source}"
+    EXCLUDE = logging.INFO, "excluding {sinks} from a write to {path}, in favour of {source}"
     CREATE = logging.DEBUG, "creating {path} on {sinks} from {source}"
     FILL_DATA = logging.DEBUG, "copying the contents of {path} to {sinks} from {source}"
     FILL_METADATA = logging.DEBUG, "copying the attributes of {path} to {sinks} from {source}"

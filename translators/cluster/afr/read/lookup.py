@@ -37,6 +37,7 @@ from volgraph.graph.xdata import CONTENT_KEY, SETTLE_KEY
 from volgraph.translators.common.missed_changes import LACKED, UNKNOWN
 
 from ..changelog import Journal, Kind, highest, is_dirty_key, without_own
+from ..heal.decisions import Step
 from ..journal import LACKING, blame_contents, blame_missing_entries, merged_journal, missed_nothing_at, pre_images_at
 from ..listing import GLUSTERFS_OWN, list_directory, offer_gfid
 from ..locks.held import held
@@ -196,6 +197,10 @@ async def _offer(afr: ReplicaSet, call: Call, loc: Loc, gfid: Gfid, outcomes: Lo
         raise fail(unusable[0].errno, loc.name)
     if _failed_with(outcomes, errno.ENODATA) and len(found) > 1 and all(iatt.is_file for iatt in found):
         afr.replicas.uncompared.add(found[0].gfid)  # a common name does not make them identical
+    holders = {child for child, iatt in _objects(outcomes).items() if iatt.gfid == gfid}
+    if holders:
+        adopted = _objects(offered).keys() - _objects(outcomes).keys()
+        afr.heal_log.record(Step.ADOPT, loc, adopted, holders, "it was put at that name out of band")
     return offered
 
 

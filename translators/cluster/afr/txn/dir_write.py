@@ -56,6 +56,7 @@ from volgraph.translators.common.missed_changes import (
 )
 
 from ..changelog import NO_REPLICAS, Keys, Kind
+from ..heal.decisions import Step
 from ..journal import merged_journal, pre_images_at
 from ..locks.internal import EntryLock
 from ..read.inode_read import read
@@ -248,6 +249,8 @@ class NameChange(Change[R]):
         if refusal is None or not made:
             return
         call, place = self.transaction.call, Loc(parent=self.touched[0].parent, name=self.touched[0].name)
+        rule = "its creation is rolled back, because a replica declined a shortcut"
+        self.transaction.afr.heal_log.record(Step.REMOVE, place, made, outcomes.keys() - made, rule)
         undo = self.transaction.phase("op", made, lambda to, nodes: to.wind(nodes, Translator.unlink, call, place))
         for child, undone in (yield undo).items():
             error = refusal if undone.error is None else outcome_unknown(undone.error)

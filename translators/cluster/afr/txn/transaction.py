@@ -57,6 +57,7 @@ from volgraph.graph.xdata import BYPASS_KEY, MISSED_KEY
 from volgraph.translators.common.missed_changes import PreImage, page_of
 
 from ..changelog import NO_REPLICAS, Changelog, Kind, Update, flag
+from ..heal.decisions import Step
 from ..journal import contents_pre_images
 from ..locks.internal import InodeLock, Lock
 from ..quorum import combined_error, is_unsettled
@@ -686,10 +687,12 @@ class Transaction:
         """
         outcomes = yield self.phase("look", unsettled, partial(self.ask_for_attributes, target=self.marked[0]))
         sizes = {child: outcome.reply.iatt.size for child, outcome in outcomes.items() if outcome.ok}
-        for child, size in sizes.items():
-            if size < max(sizes.values()):
-                error = ReplicasDiffer(f"{self.afr.name}: a failed write to {self.gfids[0].text} must be healed first")
-                outcomes[child] = Outcome(outcomes[child].child, error=error)
+        shorter = [child for child, size in sizes.items() if size < max(sizes.values())]
+        rule = "the longest copy wins after an interrupted write"
+        self.afr.heal_log.record(Step.EXCLUDE, Loc(self.gfids[0]), shorter, sizes.keys() - shorter, rule)
+        for child in shorter:
+            error = ReplicasDiffer(f"{self.afr.name}: a failed write to {self.gfids[0].text} must be healed first")
+            outcomes[child] = Outcome(outcomes[child].child, error=error)
         self.drop(outcomes)
 
     def _prepare_stale_copies(self) -> Phases[None]:
