@@ -10,7 +10,7 @@ from tests.support.stack_matrix import Stack
 from tests.support.waiting import until
 from volgraph.graph import State, Translator
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.heal import daemon
+from volgraph.translators.cluster.afr.heal import sweep
 from volgraph.translators.cluster.afr.heal.history import ScrubCursor
 from volgraph.translators.cluster.afr.heal.scrub import COMPARISONS_MAX
 
@@ -175,7 +175,7 @@ async def test_out_of_band_changes_have_the_outcome_of_a_serial_scrub(tmp_path, 
         return files, [{item.path for item in items} for items in (report.items, report.split_brain)]
 
     concurrent = await outcome(tmp_path / "concurrent")
-    monkeypatch.setattr(daemon, "can_overlap_comparisons", lambda afr, run: False)
+    monkeypatch.setattr(sweep, "can_overlap_comparisons", lambda afr, run: False)
 
     assert concurrent == await outcome(tmp_path / "serial")
     assert {path.split(b"/")[1].decode() for path in concurrent[1][0]} - {""} == DAMAGE.keys() - {"intact"}

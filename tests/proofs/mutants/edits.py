@@ -10,7 +10,7 @@ import anyio
 from tests.proofs.mutants.hunts import Mutant, by_scenario, must
 from tests.proofs.mutants.stage import Person, stage
 from volgraph.graph import Call, Fd, Loc, NewAttributes
-from volgraph.translators.cluster.afr.heal.context import MANY, EditLimit
+from volgraph.translators.cluster.afr.heal.run import MANY, EditLimit
 from volgraph.translators.cluster.afr.reconcile import inode
 
 

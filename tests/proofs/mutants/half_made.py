@@ -8,7 +8,7 @@ from tests.proofs.mutants.hunts import Mutant, by_scenario, must
 from tests.proofs.mutants.stage import stage
 from volgraph.graph import ROOT_GFID, Call
 from volgraph.translators.cluster.afr.changelog import Kind, packed
-from volgraph.translators.cluster.afr.heal.daemon import HealDaemon
+from volgraph.translators.cluster.afr.heal.repairs import CallerRepairs
 from volgraph.translators.cluster.afr.txn.transaction import Transaction
 
 
@@ -39,7 +39,7 @@ HALF_MADE = (
     Mutant(
         "L64",
         "a half-made rename is voted on, and left to the next heal",
-        partial(mock.patch.object, HealDaemon, "settle_in_doubt", mock.AsyncMock()),
+        partial(mock.patch.object, CallerRepairs, "settle_in_doubt", mock.AsyncMock()),
         by_scenario(partial(a_rename_after_half_a_rename, looks_first=True)),
     ),
 )

@@ -14,7 +14,7 @@ from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import failing
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr import afr as afr_module
-from volgraph.translators.cluster.afr.heal import daemon, resync
+from volgraph.translators.cluster.afr.heal import resync, sweep
 from volgraph.translators.cluster.afr.heal.context import HealContext
 from volgraph.translators.cluster.afr.membership.reconfigure import blame_everything
 from volgraph.translators.cluster.afr.replicas import SuspectReplicas
@@ -199,7 +199,7 @@ def blames_suspects_on_record() -> Iterator[None]:
         for child in sorted(afr.suspects.rebuilding):
             await blame_everything(afr, child, afr.replicas.up - afr.suspects.children)
 
-    with mock.patch.object(daemon, "before_full_heal", owing):
+    with mock.patch.object(sweep, "before_full_heal", owing):
         yield
 
 

@@ -11,7 +11,7 @@ from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused
 from tests.proofs.mutants.stage import stage
 from volgraph.translators.cluster.afr import quorum
 from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.heal import daemon, replica_count
+from volgraph.translators.cluster.afr.heal import replica_count
 from volgraph.translators.cluster.afr.quorum import Copy
 
 
@@ -56,8 +56,8 @@ async def the_only_good_copy_is_surplus() -> None:
     async with stage(3) as (one,):
         fd = await one.make(b"f", b"text")
         await one.bricks[0].ftruncate(one.call, fd, 0)  # a person, or the disk
-        with suppress(daemon.HealDeferred):
-            await daemon.remove_surplus(one.afr, fd.gfid, 1)
+        with suppress(replica_count.HealDeferred):
+            await replica_count.remove_surplus(one.afr, fd.gfid, 1)
         must(one.on_disk(1, b"f") == b"text", "acked-writes-kept", "the last copy with the bytes was removed")
 
 

@@ -30,8 +30,8 @@ from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Loc, LockCommand, NewAttr
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.heal import daemon
 from volgraph.translators.cluster.afr.heal import data as unbroken
+from volgraph.translators.cluster.afr.heal import sweep
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -370,7 +370,7 @@ async def test_files_that_hit_enospc_are_reported_and_healed_later() -> None:
 
 
 async def test_file_locked_by_another_healer_stays_pending(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(daemon, "BUSY_RETRY_SECONDS", (0.01, 0.01))
+    monkeypatch.setattr(sweep, "BUSY_RETRY_SECONDS", (0.01, 0.01))
     async with mirror() as bench:
         await make_stale(bench)
         busy, lock = Loc((await bench.find("f0")).gfid), ("mirror:self-heal", LockCommand.SET, Flock())

@@ -14,7 +14,7 @@ from volgraph import Translator, Volume, fail
 from volgraph.admin import admin_of
 from volgraph.graph import ChildDown, ChildUp
 from volgraph.translators import Afr, Memory, Posix
-from volgraph.translators.cluster.afr.heal import daemon
+from volgraph.translators.cluster.afr.heal import runner
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = pytest.mark.anyio
@@ -229,7 +229,7 @@ async def test_what_a_notebook_shows_of_a_volume_is_short(anyio_backend: str) ->
 @pytest.mark.parametrize("failures", [1, 1000])
 async def test_what_a_comparison_could_not_heal_is_not_forgotten_in_the_next_round(tmp_path, monkeypatch, failures):
     """No mark tells of it. There is a next round because something else was healed."""
-    heal_object, left = daemon.heal_object, [failures]
+    heal_object, left = runner.heal_object, [failures]
 
     async def failing(healing, found):
         if healing.gfid.ino == folder and left[0]:
@@ -245,7 +245,7 @@ async def test_what_a_comparison_could_not_heal_is_not_forgotten_in_the_next_rou
         folder = (await vol.stat("/folder")).st_ino
         for path in ("a/new", "a/folder/new"):
             (tmp_path / path).write_bytes(b"by hand")
-        monkeypatch.setattr(daemon, "heal_object", failing)
+        monkeypatch.setattr(runner, "heal_object", failing)
         report = await vol.heal(verify=True)
     assert (tmp_path / "b/new").exists()
     assert report.clean == (tmp_path / "b/folder/new").exists() == (failures == 1)

@@ -32,7 +32,9 @@ from volgraph.graph.walk import WalkCounter
 from .changelog import DEFAULT_DIRTY_KEY, Field, Keys
 from .heal.daemon import HealDaemon
 from .heal.decisions import HealLog
-from .heal.service import HealService, ignore
+from .heal.repairs import CallerRepairs
+from .heal.run import ignore
+from .heal.service import HealService
 from .heal.throttle import Throttle
 from .listing import ListingCache
 from .locks.forwarded import CallerLocks
@@ -115,7 +117,8 @@ class Assembly(ReplicaSet):
         if self.strict_writes:
             self.healer = self.crawler = StrictHealer(self, mirror=self.strict, probe=self.monitor.probe)
         else:
-            self.repairs = self.healer = self.crawler = HealDaemon(self)
+            self.healer = self.crawler = daemon = HealDaemon(self)
+            self.repairs = CallerRepairs(self, daemon.runner, daemon.faults)
         self.indices = JoinedIndices(self)
         if self.name in [node.name for node in children_first(self)[:-1] if isinstance(node, ReplicaSet)]:
             raise fail(errno.EINVAL, f"{self.name}: an afr below it has the same name and would share its locks")

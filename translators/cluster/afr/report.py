@@ -36,3 +36,8 @@ def difference(one: str, first: Iatt, two: str, second: Iatt) -> str:
     if first.mode != second.mode and not first.is_symlink:
         return f"its mode is {first.mode & 0o7777:o} on {one}, {second.mode & 0o7777:o} on {two}"
     return ""
+
+
+def reason_for(error: Exception) -> str:
+    """Word an error as the reason of a report item. The errno is in `HealItem.errors`."""
+    return str(error).removeprefix(f"[Errno {getattr(error, 'errno', None)}] ")

@@ -34,7 +34,7 @@ from volgraph.admin import admin_of
 from volgraph.graph import ROOT_GFID
 from volgraph.graph.runtime.seams import Clock
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.heal import compare, context
+from volgraph.translators.cluster.afr.heal import compare
 from volgraph.translators.cluster.afr.read import lookup
 from volgraph.translators.cluster.afr.reconcile import inode
 from volgraph.translators.common.baseline import Baseline, Look
@@ -352,7 +352,7 @@ def test_a_file_that_is_being_written_is_not_followed_yet(a: Path, b: Path, monk
 @pytest.fixture
 def three_are_many(monkeypatch: pytest.MonkeyPatch) -> None:
     """In place of a hundred."""
-    monkeypatch.setattr(context, "MANY", 3)
+    monkeypatch.setattr("volgraph.translators.cluster.afr.heal.run.MANY", 3)
 
 
 @pytest.mark.usefixtures("three_are_many")

@@ -29,8 +29,8 @@ from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.graph.helpers import entries_of
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr import listing
-from volgraph.translators.cluster.afr.heal import daemon
 from volgraph.translators.cluster.afr.heal import entry as nameless
+from volgraph.translators.cluster.afr.heal import repairs
 from volgraph.translators.cluster.afr.heal.renames import ancestors_on
 from volgraph.translators.storage.posix.disk.brick import Brick
 from volgraph.translators.storage.posix.disk.records import DiskChangeJournal
@@ -343,7 +343,7 @@ def test_a_folder_that_a_heal_moves_while_its_old_path_is_looked_up_is_gone_from
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/old")
     os.renames(a / "old", a / "made/old")
-    monkeypatch.setattr(daemon, "ancestors_on", after_a_heal)
+    monkeypatch.setattr(repairs, "ancestors_on", after_a_heal)
     with open_disk_mirror(a, b) as vol, pytest.raises(FileNotFoundError):
         vol.write_bytes("/old/y", b"")
 
@@ -534,7 +534,7 @@ def test_a_file_that_is_open_keeps_its_name_when_a_heal_finds_a_rename_by_hand(a
 def test_a_lookup_sees_that_another_heal_has_parted_a_renamed_file(
     a: Path, b: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settle = daemon.HealDaemon.settle
+    settle = repairs.CallerRepairs.settle
 
     async def after_another_heal(self, *args, **kwargs) -> bool:
         await settle(self, *args, **kwargs)
@@ -542,7 +542,7 @@ def test_a_lookup_sees_that_another_heal_has_parted_a_renamed_file(
 
     synced(a, b, x=b"precious")
     (b / "x").rename(b / "x.old")
-    monkeypatch.setattr(daemon.HealDaemon, "settle", after_another_heal)
+    monkeypatch.setattr(repairs.CallerRepairs, "settle", after_another_heal)
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
     assert healed(a, b, full=True) == {"x": b"new", "x.old": b"precious"}

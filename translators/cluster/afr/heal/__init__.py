@@ -1,14 +1,18 @@
 """Self-heal: finding replicas that differ and bringing them back in sync.
 
 - `service`: when heals run, and who is notified. The healer of `strict-writes` shares it.
-- `daemon`: finds the objects that need healing, queues them and runs the heals.
+- `daemon`: finds the objects that need healing, and starts one sweep at a time.
+- `sweep`: the passes of one heal. `scheduler` orders the objects of a pass.
+- `repairs`: the heals that a caller's fop waits for.
+- `runner`: heals one object or batch for a sweep or a repair, and records the result.
+- `run`: the request, rename state, findings and results that the heals of several objects share.
 - `inode`: the heal of one object, which calls `data` and `entry`.
 - `data`: data and metadata heal.
 - `entry`: entry heal of a directory. `entry_actions` has its operations on one replica.
 - `exposure`: keeps an entry heal from copying private entries into a more open directory.
 - `renames`: out-of-band renames, rename cycles, and cleanup after moves and removals.
 - `batch`: batch heal and creation of small files.
-- `context`: the state of a heal, and its primitives for inspecting, locking and blaming.
+- `context`: the state of one object's heal, and its primitives for inspecting, locking and blaming.
 - `compare`: comparison of contents and attributes.
 - `conflict_copies`: saving a losing version under another name.
 - `resync`: the full heal after a power loss, and nested split-brain.

@@ -77,9 +77,10 @@ from ..quorum import Copy, conflict, later_than_accusers
 from ..reconcile.inode import may_hide_an_edit
 from ..replica_set import ReplicaSet
 from .compare import xattrs_to_share
-from .context import HealContext, HealedFile, Run, lacking
+from .context import HealContext, HealedFile, lacking
 from .data import PROGRAM_BITS, wrote_all
 from .renames import name_it_lacks
+from .run import Run
 
 # --- selecting files --------------------------------------------------------------------------------------------------
 # A batch takes small files of which some copies have missed changes and the others none. Everything else goes through
@@ -270,7 +271,7 @@ def can_batch_heal(afr: ReplicaSet, run: Run) -> bool:
     They may not if a replica at any level is offline, suspect or shared with other clients, or during a scrub or the
     resolution of split-brains.
     """
-    return not (run.thorough or run.resolving) and all(map(_is_healthy, (afr, *afr.afrs_below)))
+    return not (run.request.thorough or run.request.resolving) and all(map(_is_healthy, (afr, *afr.afrs_below)))
 
 
 def _is_healthy(afr: ReplicaSet) -> bool:
@@ -382,7 +383,7 @@ class Batch:
         inline = [features_of(node).inline_contents for node in self.afr.children]
 
         def ask(file: SmallFile, to: Answers[Any]) -> None:
-            empty = self.run.made.get(file.healing.gfid, ())
+            empty = self.run.findings.made.get(file.healing.gfid, ())
             for child, node in enumerate(self.afr.children):
                 call = asking_for_bytes if inline[child] and child not in empty else asking
                 to.wind([node], Translator.lookup, call, file.healing.loc)
@@ -419,7 +420,7 @@ class Batch:
 
     async def _flag_partial_copies(self, files: Sequence[SmallFile]) -> list[SmallFile]:
         """Run step 2. No client has to wait for this sync."""
-        new = [file for file in files if file.healing.gfid in self.run.made]
+        new = [file for file in files if file.healing.gfid in self.run.findings.made]
         old = await self._skip_edited(await self._inspected([file for file in files if file not in new]))
         marked = await self._synced(await self._each(old, self._flag_partial), self._sinks_with_data)
         return await self._sync_partial_flags(new + marked)
@@ -432,12 +433,12 @@ class Batch:
         if not self.afr.ensure_durability:
             return files
         asking, answers = self.call.with_xdata({XATTR_BARRIER_KEY: 1}), Answers[Any]()
-        one = {child: file for file in files for child in self.run.made.get(file.healing.gfid, ())}
+        one = {child: file for file in files for child in self.run.findings.made.get(file.healing.gfid, ())}
         for child, file in one.items():
             answers.wind(self._nodes([child]), Translator.fsync, asking, file.fd, 0)
         outcomes = zip(one, await self.afr.fencing.gather(answers, self.afr.replicas.up), strict=True)
         failed = {child for child, each in outcomes if not each.ok and each.errno not in NEVER_SYNCED}
-        return [file for file in files if failed.isdisjoint(self.run.made.get(file.healing.gfid, ()))]
+        return [file for file in files if failed.isdisjoint(self.run.findings.made.get(file.healing.gfid, ()))]
 
     async def _skip_edited(self, files: Sequence[SmallFile]) -> list[SmallFile]:
         """Skip each file of which a copy that would be overwritten was edited or renamed out of band."""
@@ -466,7 +467,7 @@ class Batch:
     def _journal_heal_targets(self, file: SmallFile, to: Answers[Any]) -> None:
         """Journal the sinks as heal targets, even those that already have the data: their times are about to change."""
         gfid = file.healing.gfid
-        sinks = file.need.sinks - self.run.made.get(gfid, set())
+        sinks = file.need.sinks - self.run.findings.made.get(gfid, set())
         if sinks and file.need.data is not None:
             update = self.afr.replicas.keys.heal_targets(gfid, sorted(sinks))
             update.send(to, self._nodes(file.need.sources), self.call, file.healing.loc)
@@ -637,7 +638,9 @@ class MissingFiles(Batch):
     async def make(self, files: Iterable[MissingFile]) -> set[tuple[bytes, int]]:
         """Run steps 1 to 4. Return the (name, child) pairs that were created."""
         made, left = set[tuple[bytes, int]](), iter(files)
-        while not (self._refused or self.run.cannot_create_with_data) and (some := list(islice(left, LOCKED_MAX))):
+        while not (self._refused or self.run.findings.cannot_create_with_data) and (
+            some := list(islice(left, LOCKED_MAX))
+        ):
             self._missing = {each.gfid: each for each in some}
             with self.afr.transactions.released(self._missing.keys()):
                 made |= await self._make(some)
@@ -664,7 +667,7 @@ class MissingFiles(Batch):
         complete = await self._each(files, self._create)
         errors = {answer.errno for file in files for answer in file.answers if not answer.ok}
         self._refused = bool(errors & {errno.EOPNOTSUPP, errno.ENOSYS})
-        self.run.cannot_create_with_data = errno.ENOSYS in errors
+        self.run.findings.cannot_create_with_data = errno.ENOSYS in errors
         self.run.pace.account_bytes(sum(len(file.need.data or b"") for file in complete))
         await self.unlock(new, self.afr.name)
         await self.unlock([file for file in new if file not in complete])
@@ -812,7 +815,7 @@ class DirectCopy:
     def _stage(self, missing: MissingFile) -> CopiedFile | None:
         """Run step 1. Return None if the file is not a simple case."""
         gfid, sinks, keys, sessions = missing.gfid, missing.lacked_by, self.afr.replicas.keys, self._sessions
-        if gfid in self.run.suspicious or any(session.is_locked(gfid) for session in sessions):
+        if gfid in self.run.findings.suspicious or any(session.is_locked(gfid) for session in sessions):
             return None
         sources, marks, first = frozenset(range(len(sessions))) - sinks, dict[int, Mapping[str, bytes]](), None
         for child in sorted(sources):

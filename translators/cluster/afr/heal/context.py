@@ -1,6 +1,6 @@
 """The state of a heal, and its primitives: inspecting copies, locking, blaming and clearing counters.
 
-`HealContext` is the heal of one object. `Run` is the state that the heals of several objects share.
+`HealContext` is the heal of one object. The heals of several objects share a `Run`.
 
 A heal waits for an offline child, because that child may have newer changes. The exception is when every change was
 seen by a majority and a majority is online. The online replicas are then healed, and what the others have missed is
@@ -17,11 +17,9 @@ import math
 import os
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from enum import Enum
 from typing import Any, ParamSpec, TypeVar
 
 from volgraph.graph import (
-    ROOT_GFID,
     Call,
     Fd,
     Fop,
@@ -31,7 +29,6 @@ from volgraph.graph import (
     LookedUp,
     NewAttributes,
     Outcome,
-    ReplyFuture,
     Translator,
     fail,
     fan_out,
@@ -39,7 +36,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.fops import stamped
-from volgraph.graph.healing import Conflict, NameChange, NamedPath
+from volgraph.graph.healing import Conflict, NameChange
 from volgraph.graph.xdata import BATCH_FSYNC_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
 from volgraph.translators.common.missed_changes import PreImage
@@ -69,54 +66,11 @@ from ..read.inspection import ABSENT, copies_of, look
 from ..reconcile.policy import Policy, Undecided
 from ..replica_set import ReplicaSet
 from ..report import DAMAGED_ON, on_replicas
-from ..scan import GfidLocator, find_on
-from .throttle import HealProgress, Throttle
-
-# --- limit on out-of-band edits ---------------------------------------------------------------------------------------
-# A heal propagates only a limited number of out-of-band edits. A large number on one disk suggests a restored backup, a
-# faulty process or ransomware, so the operator decides.
-
-MANY = 100
-"""Up to this many edits are always accepted."""
-SHARE = 10
-"""The limit if all files are compared: one file in `SHARE`, but at least `MANY`."""
-
-
-@define(eq=False)
-class EditLimit:
-    """The out-of-band edits that a heal has found."""
-
-    files: set[Gfid] = field(factory=set)
-    compared: int = 0
-    """The number of files compared. 0 if only some were checked, so that a ratio would be meaningless."""
-    counting: bool = False
-    """True during the counting pass, in which no edit is propagated yet."""
-    too_many_before: Collection[Gfid] = ()
-    """The edits that an earlier volume-wide heal rejected as too many."""
-
-    def are_too_many(self, followed: int) -> bool:
-        """Return whether the limit is exceeded.
-
-        `followed` is the number of edits propagated in the last day. It counts only if not all files are compared.
-        """
-        if self.compared:
-            return len(self.files) > max(MANY, self.compared // SHARE)
-        return bool(self.files & set(self.too_many_before)) or len(self.files) + followed > MANY
-
-
-# --- heal state and primitives ----------------------------------------------------------------------------------------
+from ..scan import find_on
+from .run import Run
 
 R = TypeVar("R")
 P = ParamSpec("P")
-
-
-class Result(Enum):
-    NOTHING = "nothing to heal"
-    HEALED = "healed"
-    PENDING = "waits"
-    SPLIT = "split-brain"
-    FAILED = "failed"
-    GONE = "exists nowhere"
 
 
 class HealDeferred(Exception):
@@ -158,112 +112,8 @@ def _line(conflict: Conflict) -> str:
     return f"{conflict.name.decode(errors='replace')}: {conflict.reason}" if conflict.name else conflict.reason
 
 
-def never() -> bool:
-    """Default for `Run.may_exit_soon`: someone waits for the heal, so the process stays until it finishes."""
-    return False
-
-
 def nothing(*_: object) -> None:
     """Default for the callbacks `HealContext.before_sync` and `HealContext.on_healed_along`."""
-
-
-@define(eq=False)
-class Run:
-    """State shared by the heals of several objects."""
-
-    misplaced: dict[tuple[int, Gfid], Loc] = field(factory=dict)
-    """The current location of each misplaced object, by child and gfid. It will be moved to its proper location."""
-    locator: GfidLocator = field(factory=GfidLocator)
-    suspicious: set[Gfid] = field(factory=set)
-    """Objects whose copies are compared even without changelog counters."""
-    kinds: Collection[Kind] = tuple(Kind)
-    """The kinds of change to heal."""
-    is_awaited: bool = False
-    """True if a caller's fop needs the result, so that the heal waits for other healers of the same object."""
-    thorough: bool = False
-    """True for a scrub, which compares the copies of every object."""
-    policy: Policy = field(factory=Policy)
-    """The policy that resolves split-brains. An empty one resolves none."""
-    resolving: bool = False
-    """True if the operator has just given `policy`.
-
-    Attributes are then compared too, since no counter shows a conflict in them.
-    """
-    about: Gfid | None = None
-    """The object that the operator's decision applies to, or None for all."""
-    name: bytes = b""
-    """The entry of that directory that the decision applies to, or empty for all."""
-    default_policy: Policy = field(factory=Policy)
-    """The policy from the spec, for everything else that is healed along the way."""
-    names: dict[Gfid, tuple[Gfid, bytes]] = field(factory=dict)
-    """The parent and name of each object in the healed directories."""
-    with_two_places: set[Gfid] = field(factory=set)
-    """Directories whose location differs between replicas, and that the current pass could not settle."""
-    crossed: set[Gfid] = field(factory=set)
-    """Directories that would have to be moved into themselves."""
-    leaders: dict[Gfid, int] = field(factory=dict)
-    """By object, the child that decides its location regardless of the journal (see `choose_leaders`)."""
-    ranks: Sequence[int] = ()
-    """The order in which children become the leaders of directories."""
-    is_requested: bool = False
-    """True if the operator reads the report.
-
-    Only then does a heal look for objects that a shared replica lacks, since its other clients may have removed them.
-    """
-    remarks: dict[Gfid, list[str]] = field(factory=dict)
-    """Messages for the operator, by directory: what the heal has merged, and which moves it has undone."""
-    searches_places: bool = False
-    """True to search the trees for the directories in `with_two_places`. This is slow, and so a last resort."""
-    made: dict[Gfid, set[int]] = field(factory=dict)
-    """The empty files that this heal has created, and on which children. They are journaled as heal targets."""
-    unfilled: dict[Gfid, set[int]] = field(factory=dict)
-    """The objects that this heal has created and will fill individually, and on which children."""
-    renamed: set[Gfid] = field(factory=set)
-    """Files that have already waited for their directory, because a replica had them under another name."""
-    used_alone: dict[int, bool] = field(factory=dict)
-    """Cache of `was_used_alone`: whether each child blames another replica for anything."""
-    cannot_create_with_data: bool = False
-    """True once a brick has reported that it cannot create a file together with its contents and counters."""
-    out_of_reach: dict[Gfid, set[int]] = field(factory=dict)
-    """By object, the children that may lack it because its entry or an ancestor is damaged."""
-    unreadable: dict[Gfid, set[int]] = field(factory=dict)
-    """By directory, the children whose file system cannot list it."""
-
-    may_exit_soon: Callable[[], bool] = never
-    """Returns whether the process may exit at any moment. See `require_time`."""
-    pace: Throttle = field(factory=Throttle)
-    heal_progress: HealProgress | None = None
-    edits: EditLimit = field(factory=EditLimit)
-    """The files that were edited out of band."""
-    baselines_supported: bool = True
-    """False once a brick has reported that it does not support baselines."""
-    _being_placed: dict[Gfid, ReplyFuture[None]] = field(init=False, factory=dict)
-
-    @asynccontextmanager
-    async def placing(self, gfid: Gfid) -> AsyncIterator[None]:
-        """Let the names of one object take turns.
-
-        Names in one or several directories are healed concurrently. Two hard links would otherwise both find their
-        file missing, and both create it.
-        """
-        while gfid in self._being_placed:
-            await self._being_placed[gfid]
-        self._being_placed[gfid] = ReplyFuture()
-        try:
-            yield
-        finally:
-            self._being_placed.pop(gfid).resolve(None)
-
-    def path_of(self, gfid: Gfid) -> NamedPath | None:
-        """Return the path of an object if all its ancestors were healed too, and None if it would take a search."""
-        path, passed = b"", set[Gfid]()
-        while gfid != ROOT_GFID:
-            if gfid not in self.names or gfid in passed:  # replicas may nest directories differently
-                return None
-            passed.add(gfid)
-            gfid, name = self.names[gfid]
-            path = b"/" + name + path
-        return NamedPath(path or b"/")
 
 
 @define
@@ -348,20 +198,21 @@ class HealContext:
 
         A decision about a file also heals its directory, and must not resolve the other split-brains there.
         """
-        run = self.run
-        return run.resolving and run.about in (None, self.gfid) and (not run.name or self.kind is Kind.ENTRY)
+        request = self.run.request
+        return request.resolving and request.gfid in (None, self.gfid) and (not request.name or self.kind is Kind.ENTRY)
 
     @property
     def policy(self) -> Policy:
-        return self.run.default_policy if self.run.resolving and not self.resolving else self.run.policy
+        request = self.run.request
+        return request.policy if self.resolving else request.default_policy
 
     @property
     def misplaced(self) -> dict[tuple[int, Gfid], Loc]:
-        return self.run.misplaced
+        return self.run.renames.misplaced
 
     async def place_on(self, child: int) -> Loc:
         """Return a location of the object on one child. Raises ENOENT if it has no name there."""
-        return await self.run.locator.find(self.child(child), self.call, self.gfid)
+        return await self.run.renames.locator.find(self.child(child), self.call, self.gfid)
 
     def chosen(self, versions: Mapping[int, Iatt], groups: Sequence[frozenset[int]]) -> frozenset[int]:
         """Return the copies that the policy chooses. Raises Undecided if there is no policy or it cannot decide.
@@ -385,24 +236,24 @@ class HealContext:
         blamed = frozenset(self.blamed or lacking(self.found))
         return blamed, frozenset(self.found) - blamed - self.file_arbiters
 
-    def name_changes(self) -> tuple[tuple[NameChange, ...], tuple[NameChange, ...]]:
-        """Return `removed` and `came_back` in the form of the report."""
-        return tuple(self.removed), tuple(NameChange(self.name(child), name) for name, child in self.came_back.items())
+    def reappeared(self) -> tuple[NameChange, ...]:
+        """Return `came_back` in the form of the report."""
+        return tuple(NameChange(self.name(child), name) for name, child in self.came_back.items())
 
     def remark(self, name: bytes, text: str) -> None:
         """Add a message for the operator about what happened to an entry of this directory."""
-        line, remarks = f"{name.decode(errors='replace')}: {text}", self.run.remarks.setdefault(self.gfid, [])
+        line, remarks = f"{name.decode(errors='replace')}: {text}", self.run.results.remarks.setdefault(self.gfid, [])
         if line not in remarks:  # an earlier pass may have added it
             remarks.append(line)
 
     def request_comparison(self, gfid: Gfid) -> None:
         """Have the copies of an object compared when it is healed, even without changelog counters."""
-        self.run.suspicious.add(gfid)
+        self.run.findings.suspicious.add(gfid)
 
     @property
     def compares(self) -> bool:
         """Whether the copies are compared even without changelog counters."""
-        return self.run.thorough or self.gfid in self.run.suspicious
+        return self.run.request.thorough or self.gfid in self.run.findings.suspicious
 
     def child(self, number: int) -> Translator:
         """Return a child. Raises ENOTCONN if it is fenced, since nothing may be sent to it then."""
@@ -466,7 +317,10 @@ class HealContext:
 
     def _exclude_damaged(self, outcomes: dict[int, Outcome[LookedUp]]) -> None:
         """Treat damaged copies as offline, provided that every change was seen by a majority and a majority remains."""
-        unreadable, out_of_reach = self.run.unreadable.get(self.gfid, ()), self.run.out_of_reach.get(self.gfid, ())
+        unreadable, out_of_reach = (
+            self.run.findings.unreadable.get(self.gfid, ()),
+            self.run.findings.out_of_reach.get(self.gfid, ()),
+        )
         self.damaged = frozenset(
             child
             for child, outcome in outcomes.items()
@@ -847,7 +701,7 @@ class HealContext:
         async with AsyncExitStack() as locks:
             if kind is not Kind.METADATA:
                 locks.enter_context(self.afr.transactions.released((self.gfid,)))
-            await self._take(lock, self.afr.healing_domain, waits or self.run.is_awaited, locks)
+            await self._take(lock, self.afr.healing_domain, waits or self.run.request.is_awaited, locks)
             self._client_lock = lock, await locks.enter_async_context(AsyncExitStack())
             await self._take(lock, self.afr.name, True, self._client_lock[1])
             self._locked_on = frozenset(self.members)

@@ -103,7 +103,7 @@ LOGGED_DELAY_SECONDS = 1.0
 
 def require_time(healing: HealContext, judged: Direction) -> None:
     """Defer the heal if the process may exit soon and a complete old version of a large file would be overwritten."""
-    if not healing.run.may_exit_soon() or healing.size <= LONG_BYTES:
+    if not healing.run.request.may_exit_soon() or healing.size <= LONG_BYTES:
         return
     unclear = judged.split or healing.in_doubt(Kind.DATA, judged.sources)
     if any(healing.has_version(child) for child in (healing.copies if unclear else judged.sinks)):
@@ -484,8 +484,8 @@ class DataCopier:
             end = await self._copy(start, after)
             if overwrites:
                 self.healing.seconds_left = (self._now() - began) * (self._size / max(end, 1) - 1)
-            if self.healing.run.heal_progress is not None:
-                self.healing.run.heal_progress.is_done_to(self.healing.gfid, end / self._size)
+            if self.healing.run.results.heal_progress is not None:
+                self.healing.run.results.heal_progress.is_done_to(self.healing.gfid, end / self._size)
             if end < after and self.sinks:
                 await self._yield_lock(partial(self.healing.run.pace.rest, self.healing.afr))
                 long = True

@@ -63,7 +63,7 @@ from ..scan import path_of_directory
 from .batch import DirectCopy, MissingFile, MissingFiles, can_create_with_data, is_small_file
 from .compare import compare_bytes
 from .conflict_copies import give_own_gfid, has_more_blocks, record_conflict_copies, save_entry_as_conflict
-from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, Run, SplitBrain, lacking
+from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, SplitBrain, lacking
 from .entry_actions import EntryActions
 from .exposure import WouldExpose, awaiting_attributes, restrict_path
 from .renames import (
@@ -75,6 +75,7 @@ from .renames import (
     was_renamed_out_of_band,
 )
 from .replica_count import only_arbiters_have
+from .run import Run
 
 # --- damaged objects --------------------------------------------------------------------------------------------------
 # A file system refuses every call on an object that it reports as damaged, even removal or replacement, until the
@@ -99,7 +100,7 @@ async def note_damage(healing: HealContext) -> None:
     for witness, copy in sorted(healing.found.items()):
         update = Update()
         for child in sorted(healing.damaged - {witness, *newer}):
-            cannot_list = child in healing.run.unreadable.get(healing.gfid, ())  # its attributes are intact
+            cannot_list = child in healing.run.findings.unreadable.get(healing.gfid, ())  # its attributes are intact
             all_kinds = (Kind.ENTRY,) if cannot_list else contents_of(copy.iatt)
             kinds = [kind for kind in all_kinds if not copy.record.pending[child][kind]]
             if kinds:
@@ -111,7 +112,7 @@ async def note_damage(healing: HealContext) -> None:
             afr.replicas.invalidate(healing.gfid)
         if copy.iatt.is_dir and witness not in healing.damaged:
             for iatt in await inside(healing.child(witness), healing.call, healing.gfid):
-                known = healing.run.out_of_reach.setdefault(iatt.gfid, set())
+                known = healing.run.findings.out_of_reach.setdefault(iatt.gfid, set())
                 healing.progress = healing.progress or not healing.damaged <= known
                 known |= healing.damaged
 
@@ -151,7 +152,9 @@ class HealProber(Prober):
         directory = directory_state(afr, healing.gfid, healing.found, healing.members)
         directory.journaled = journal.replicas
         preferred = next((child for child, node in enumerate(afr.children) if node.name == policy.source), None)
-        directory.heal = HealState(set(), run.leaders, run.misplaced, self._choose, preferred, policy.discard)
+        directory.heal = HealState(
+            set(), run.renames.leaders, run.renames.misplaced, self._choose, preferred, policy.discard
+        )
         super().__init__(afr, healing.call, directory, journal=journal)
         self.healing, self.missed = healing, journal.by_name
 
@@ -175,19 +178,19 @@ class HealProber(Prober):
             case WrittenLater(child, iatt):
                 return await was_written_later(healing, Kind.ENTRY, child, iatt)
             case Locate(child, gfid):
-                return await self._search(child, gfid) if healing.run.searches_places else None
+                return await self._search(child, gfid) if healing.run.renames.searches_places else None
         return await super().answer(query)
 
     async def _search(self, child: int, gfid: Gfid) -> Loc | None:
         try:
-            return await self.healing.run.locator.find(self.healing.child(child), self.call, gfid)
+            return await self.healing.run.renames.locator.find(self.healing.child(child), self.call, gfid)
         except OSError as error:
             if error.errno not in ABSENT:
                 raise
         return None
 
     def _choose(self, name: bytes, versions: Objects) -> Iatt:
-        if self.healing.run.name not in (b"", name):  # the operator has decided about another entry
+        if self.healing.run.request.name not in (b"", name):  # the operator has decided about another entry
             raise Undecided
         groups = list(dict.fromkeys(holders_of(iatt, versions) for _, iatt in sorted(versions.items())))
         return versions[min(self.healing.chosen(versions, groups))]
@@ -294,7 +297,7 @@ class Adoption:
         except OSError as error:
             if error.errno not in DAMAGED:
                 raise
-        healing.run.unreadable.setdefault(healing.gfid, set()).add(child)
+        healing.run.findings.unreadable.setdefault(healing.gfid, set()).add(child)
         healing.damaged, healing.progress = frozenset((child,)), True
         raise healing.damage()
 
@@ -433,7 +436,7 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
             for gfid in batch.begun - {file.gfid for file in batch.healed}:
                 found(gfid)
     winners = {name: each.iatt for name, each in entries.winners.items()}
-    healing.run.names |= {iatt.gfid: (healing.gfid, name) for name, iatt in winners.items()}
+    healing.run.findings.names |= {iatt.gfid: (healing.gfid, name) for name, iatt in winners.items()}
     if entries.split:
         if not entries.problems:
             await entries.journal_split_brains()
@@ -592,7 +595,7 @@ class DirectoryHeal:
         on an object, those that lack it receive it.
         """
         for iatt in holding.values():
-            self.healing.run.out_of_reach.setdefault(iatt.gfid, set()).update(self.damaged[name])
+            self.healing.run.findings.out_of_reach.setdefault(iatt.gfid, set()).update(self.damaged[name])
             self.found(iatt.gfid)
         iatts = list(holding.values())
         if iatts and not conflict(iatts) and not self.directory.in_doubt and holding.keys() <= self.directory.sources:
@@ -681,7 +684,7 @@ class DirectoryHeal:
         if versions := list(filter(is_conflict_copy, self.holders)):
             await record_conflict_copies(self.healing.afr, self.healing.gfid, versions)
         for (child, gfid), place in self.healing.misplaced.items():
-            if place.parent == self.healing.gfid and child in self.healing.run.out_of_reach.get(gfid, ()):
+            if place.parent == self.healing.gfid and child in self.healing.run.findings.out_of_reach.get(gfid, ()):
                 self._leave(place.name, child)
             elif place.parent == self.healing.gfid:
                 self.problems.append(f"{_text(place.name)}: {MOVED_ELSEWHERE}")
@@ -864,7 +867,7 @@ class DirectoryHeal:
         if child not in plan.losers:
             self.actions.confirm_location(child, name, there)
             return
-        if isinstance(plan, Absent) and child in self.healing.run.out_of_reach.get(there.gfid, ()):
+        if isinstance(plan, Absent) and child in self.healing.run.findings.out_of_reach.get(there.gfid, ()):
             self._leave(name, child)
             return
         loser, needed = plan.losers[child], self.frees_names or isinstance(plan, Keep)
@@ -901,7 +904,7 @@ class DirectoryHeal:
         if new is None:
             new = self._conflict_names[name, iatt.gfid] = await save_entry_as_conflict(self.healing, child, name)
             # Nobody reads the report. Log it now, since a script may exit before the heal ends.
-            if not self.healing.run.is_requested:
+            if not self.healing.run.request.is_requested:
                 names = self.healing.afr.name, self.healing.name(child), os.fsdecode(name), os.fsdecode(new)
                 log.warning("%s: replica %s had another version of %r, saved as %r", *names)
         else:
@@ -919,7 +922,7 @@ class DirectoryHeal:
             await self._keep_renamed_tree(name, child, plan.iatt.gfid, plan.holders)
         else:  # a directory only after a success, or two that cannot be nested would queue each other forever
             self._filled[plan.iatt.gfid] = None
-        async with self.healing.run.placing(plan.iatt.gfid):
+        async with self.healing.run.renames.placing(plan.iatt.gfid):
             await self.actions.put(child, name, plan.iatt, sorted(plan.holders), out_of_band)
         self._filled[plan.iatt.gfid] = None
         if self._may_resurrect(name, plan, child) and not is_conflict_copy(name):
@@ -948,7 +951,7 @@ class DirectoryHeal:
         plan = self.plans[name]
         if isinstance(plan, Absent):
             return
-        async with self.healing.run.placing(plan.iatt.gfid):
+        async with self.healing.run.renames.placing(plan.iatt.gfid):
             if not await self._is_renamed_file(name, child):
                 return
             if await has_more_blocks(self.healing, min(plan.holders), plan.iatt.gfid):
@@ -967,7 +970,10 @@ class DirectoryHeal:
         if not afr.files.is_written(gfid):
             return
         had_a_copy = any(at == name and child in holders for (at, _), holders in self._cleared.items())
-        if had_a_copy or await healing.run.locator.find_bounded(healing.child(child), healing.call, gfid) is None:
+        if (
+            had_a_copy
+            or await healing.run.renames.locator.find_bounded(healing.child(child), healing.call, gfid) is None
+        ):
             afr.files.stop_writers(gfid)
             await afr.transactions.close(gfid)
 
@@ -980,7 +986,10 @@ class DirectoryHeal:
         healing, gfid, holders = self.healing, plan.iatt.gfid, plan.holders
         own = copies_of(healing.afr.replicas.keys, await look(healing.afr, healing.call, Loc(gfid))).get(child)
         is_newer = own is not None and all(own.record.pending[holder][Kind.DATA] for holder in holders)
-        if is_newer and await healing.run.locator.find_bounded(healing.child(child), healing.call, gfid) is None:
+        if (
+            is_newer
+            and await healing.run.renames.locator.find_bounded(healing.child(child), healing.call, gfid) is None
+        ):
             self.plans[name] = Absent()  # keep this pass from filling the name
             healing.afr.replicas.awaiting_split.add(gfid)
             self.found(gfid)

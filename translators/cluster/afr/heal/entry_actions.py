@@ -74,12 +74,12 @@ class EntryActions:
         # If all others have the file here, no heal of another directory can have created it since the check, unless a
         # client has just linked it there.
         is_lacking = (child, iatt.gfid) in self._lacking and len(holders) + 1 == len(healing.members)
-        is_lacking = is_lacking and iatt.gfid not in healing.run.made
+        is_lacking = is_lacking and iatt.gfid not in healing.run.findings.made
         self._lacking.discard((child, iatt.gfid))
         if is_lacking or not await healing.has(child, iatt.gfid):
             await self._create(child, name, iatt, holders, out_of_band)
         elif iatt.is_dir:
-            healing.run.with_two_places.add(iatt.gfid)
+            healing.run.renames.with_two_places.add(iatt.gfid)
             raise HealBlocked(f"its other name on {healing.name(child)} must be healed first")
         else:
             await node.link(healing.call, Loc(iatt.gfid), self.at(name))
@@ -92,7 +92,7 @@ class EntryActions:
             await healing.child(child).rename(healing.call, old, self.at(name))
         except OSError as error:
             if error.errno == errno.EINVAL and iatt.is_dir:
-                healing.run.crossed.add(iatt.gfid)
+                healing.run.renames.crossed.add(iatt.gfid)
                 raise HealBlocked(f"on {healing.name(child)} it contains its own new parent") from error
             raise
         if child not in missed and any(missed.get(holder, LACKED) != LACKED for holder in holders):
@@ -157,9 +157,9 @@ class EntryActions:
                 await node.symlink(making, read.target, self.at(name), 0)
             else:
                 await node.mknod(making, self.at(name), iatt.mode, iatt.rdev, 0)
-                healing.run.made.setdefault(iatt.gfid, set()).add(sink)
+                healing.run.findings.made.setdefault(iatt.gfid, set()).add(sink)
         if not is_small_file(iatt):
-            healing.run.unfilled.setdefault(iatt.gfid, set()).add(sink)
+            healing.run.findings.unfilled.setdefault(iatt.gfid, set()).add(sink)
 
     async def remove(self, child: int, name: bytes, iatt: Iatt, needed: bool, holders: Collection[int]) -> None:
         """Remove a wrong object from a name, with everything below it. The `holders` all have it there.
@@ -298,7 +298,7 @@ class EntryActions:
         """
         healing, others = self.healing, [other for other in self.healing.members if other != child]
         hidden = {other for other in others if self._has_parked(other, iatt.gfid)}
-        is_leader = healing.run.leaders.get(iatt.gfid) == child
+        is_leader = healing.run.renames.leaders.get(iatt.gfid) == child
         if not is_leader and await healing.any_has(set(others) - hidden, iatt.gfid):
             return name
         if iatt.is_dir:

@@ -14,13 +14,14 @@ from ..reconcile.inode import contents_seem_alike, mark_verified, may_hide_an_ed
 from ..replica_set import ReplicaSet
 from ..replicas import QUICK_BYTES_MAX
 from ..scan import TreeSearch
-from .context import Damaged, HealContext, HealDeferred, Result, Run, lacking
+from .context import Damaged, HealContext, HealDeferred, lacking
 from .data import heal_data, heal_metadata
 from .entry import heal_entries, note_damage
 from .exposure import WouldExpose
 from .pending import is_local
 from .replica_count import agree_on_arbiters
 from .resync import heal_nested_split_brain
+from .run import Result, Run
 
 HEALERS = {Kind.DATA: heal_data, Kind.METADATA: heal_metadata, Kind.ENTRY: heal_entries}
 
@@ -33,7 +34,7 @@ async def heal_object(healing: HealContext, found: Callable[[Gfid], None]) -> Re
         except WouldExpose:  # report or resolve the conflict of permissions first
             healing.request_comparison(healing.gfid)
             async with healing.locked(Kind.METADATA, settle=True):
-                if Kind.METADATA not in healing.run.kinds or not await heal_metadata(healing, found):
+                if Kind.METADATA not in healing.run.request.kinds or not await heal_metadata(healing, found):
                     raise
             await healing.reload()
             result = await _heal(healing, found)
@@ -68,19 +69,19 @@ async def _heal(healing: HealContext, found: Callable[[Gfid], None]) -> Result:
     if was_changed_by_others(healing) or may_hide_an_edit(healing) or _is_due_for_verification(healing):
         healing.request_comparison(healing.gfid)
     marked = healing.afr.suspects.rebuilding or any(copy.record.marked for copy in healing.copies.values())
-    if not marked and not healing.compares and not healing.run.resolving:
+    if not marked and not healing.compares and not healing.run.request.resolving:
         return Result.NOTHING
     healing.require_all()
     healed = False
     kinds = contents_of(next(iter(healing.copies.values())).iatt)
-    if healing.run.thorough and healing.run.edits.counting and Kind.DATA in kinds:
-        healing.run.edits.compared += 1
+    if healing.run.request.thorough and healing.run.findings.edits.counting and Kind.DATA in kinds:
+        healing.run.findings.edits.compared += 1
     unseen = healing.compares and Kind.DATA in kinds and len(healing.copies) > 2 and healing.marked(Kind.DATA)
     for kind in kinds:
-        if kind not in healing.run.kinds:
+        if kind not in healing.run.request.kinds:
             continue
         healing.turn_to(kind)
-        compared = healing.compares or (healing.run.resolving and kind is Kind.METADATA)
+        compared = healing.compares or (healing.run.request.resolving and kind is Kind.METADATA)
         if not healing.marked(kind) and (not compared or await seem_alike(healing, kind)):
             continue
         async with healing.locked(kind, settle=True):
@@ -106,7 +107,7 @@ async def _heal(healing: HealContext, found: Callable[[Gfid], None]) -> Result:
 
 def _is_due_for_verification(healing: HealContext) -> bool:
     """An unverified file is compared by a full run or on request, but not by a heal that a caller's fop waits for."""
-    has_time = healing.run.is_requested or healing.run.heal_progress is not None
+    has_time = healing.run.request.is_requested or healing.run.results.heal_progress is not None
     return has_time and not healing.away and any(any(copy.record.unverified) for copy in healing.found.values())
 
 

@@ -44,7 +44,8 @@ from ..locks.internal import InodeLock
 from ..read.inspection import ABSENT, copies_of, look, lookup_move_counters, moved_copies
 from ..replica_set import ReplicaSet
 from ..scan import MISSED, index_of, is_at, walk
-from .context import HealBlocked, HealContext, Run
+from .context import HealBlocked, HealContext
+from .run import Run
 
 # --- out-of-band renames ----------------------------------------------------------------------------------------------
 # A file that was renamed out of band on an offline replica, and since written through the volume, is two files now:
@@ -60,10 +61,10 @@ async def name_it_lacks(healing: HealContext, source: int, sinks: Collection[int
     """
     old = [healing.child(sink) for sink in sorted(sinks) if healing.copies[sink].iatt.size]
     local = list(filter(_is_local, old))
-    if not local or healing.copies[source].iatt.nlink > 1 or healing.gfid in healing.run.renamed:
+    if not local or healing.copies[source].iatt.nlink > 1 or healing.gfid in healing.run.renames.renamed:
         return None
     with suppress(OSError):
-        place = await healing.run.locator.find_bounded(healing.child(source), healing.call, healing.gfid)
+        place = await healing.run.renames.locator.find_bounded(healing.child(source), healing.call, healing.gfid)
         for child in local:
             if place is not None and not await is_at(child, healing.call, place, healing.gfid):
                 return place
@@ -78,7 +79,7 @@ async def require_same_name(
     A partial copy is not a version worth keeping. It is completed first, and the directory is healed afterwards.
     """
     if (place := await name_it_lacks(healing, source, sinks)) is not None:
-        healing.run.renamed.add(healing.gfid)
+        healing.run.renames.renamed.add(healing.gfid)
         for directory in await _diverging_ancestors(healing, source, sinks, place.parent):
             healing.request_comparison(directory)
             found(directory)
@@ -96,7 +97,7 @@ async def _diverging_ancestors(
     """
     way, call = [directory], healing.call
     while way[0] != ROOT_GFID:
-        place = await healing.run.locator.find_bounded(healing.child(source), call, way[0])
+        place = await healing.run.renames.locator.find_bounded(healing.child(source), call, way[0])
         if place is None or all([await is_at(healing.child(sink), call, place, way[0]) for sink in sorted(sinks)]):
             break
         way.insert(0, place.parent)
@@ -114,7 +115,7 @@ async def was_renamed_out_of_band(healing: HealContext, child: int, gfid: Gfid) 
         return False
     if not _is_local(node) and not await was_used_alone(healing, child):
         return False
-    place = await healing.run.locator.find_bounded(node, call, gfid)
+    place = await healing.run.renames.locator.find_bounded(node, call, gfid)
     if place is None or place.name.startswith(PARKED_PREFIX) or not await is_at(node, call, place, gfid):
         return False
     others = [other for other in healing.members if other != child]
@@ -130,7 +131,7 @@ async def was_renamed_out_of_band(healing: HealContext, child: int, gfid: Gfid) 
 
 async def was_used_alone(healing: HealContext, child: int) -> bool:
     """Return whether this replica has changes that another lacks. That is rare, and justifies a tree search."""
-    afr, known = healing.afr, healing.run.used_alone
+    afr, known = healing.afr, healing.run.renames.used_alone
     if afr.replicas.quorum.overlaps or not afr.has_only_our_bricks:
         return False
     if child not in known:
@@ -153,16 +154,11 @@ def _is_local(child: Translator) -> bool:
 # that none ends up inside itself. Nothing is removed, and whatever is in the way is saved as a conflict copy.
 
 
-def unplaced_objects(run: Run) -> set[Gfid]:
-    """Return the objects whose location the last pass could not settle."""
-    return {gfid for _, gfid in run.misplaced} | run.with_two_places
-
-
 async def forget_relocated(afr: ReplicaSet, run: Run) -> None:
     """Forget the misplaced objects that have since been moved, for example by another heal."""
-    for (child, gfid), place in list(run.misplaced.items()):
+    for (child, gfid), place in list(run.renames.misplaced.items()):
         if not await is_at(afr.children[child], afr.replicas.own_call(), place, gfid):
-            del run.misplaced[child, gfid]
+            del run.renames.misplaced[child, gfid]
 
 
 async def all_ancestors(afr: ReplicaSet, run: Run, objects: Iterable[tuple[int, Gfid]]) -> set[Gfid]:
@@ -175,7 +171,7 @@ async def ancestors_on(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> lis
     call, way = afr.replicas.own_call(), list[Gfid]()
     with suppress(OSError):  # the child lacks it, or the next heal retries
         while gfid != ROOT_GFID:
-            gfid = (await run.locator.find(afr.children[child], call, gfid)).parent
+            gfid = (await run.renames.locator.find(afr.children[child], call, gfid)).parent
             way.append(gfid)
     return way
 
@@ -186,7 +182,7 @@ async def is_below(afr: ReplicaSet, run: Run, gfid: Gfid, names: Collection[tupl
         here = gfid
         with suppress(OSError):  # the child lacks it, or the next heal retries
             while here != ROOT_GFID:
-                place = await run.locator.find(afr.children[child], afr.replicas.own_call(), here)
+                place = await run.renames.locator.find(afr.children[child], afr.replicas.own_call(), here)
                 if (place.parent, place.name) in names:
                     return True
                 here = place.parent
@@ -198,22 +194,22 @@ async def choose_leaders(afr: ReplicaSet, run: Run, gfids: Collection[Gfid]) -> 
 
     Return False if there was none left to choose, which means that the earlier choices did not help.
     """
-    copies = {gfid: await _copies_of(afr, gfid) for gfid in sorted(gfids) if gfid not in run.leaders}
+    copies = {gfid: await _copies_of(afr, gfid) for gfid in sorted(gfids) if gfid not in run.renames.leaders}
     copies = {gfid: having for gfid, having in copies.items() if having}
     directories = {gfid: having for gfid, having in copies.items() if next(iter(having.values())).is_dir}
-    if directories and not run.ranks:
-        run.ranks = _ranked(afr, run, directories)
+    if directories and not run.renames.ranks:
+        run.renames.ranks = _ranked(afr, run, directories)
     for gfid, having in copies.items():
-        ranks = run.ranks if gfid in directories else _ranked(afr, run, {gfid: having})
+        ranks = run.renames.ranks if gfid in directories else _ranked(afr, run, {gfid: having})
         if gfid not in directories:  # a file that was moved out of a brick is still found by its gfid
             having = {child: having[child] for child in having if await _has_name(afr, run, child, gfid)} or having
-        leader = run.leaders[gfid] = next(child for child in ranks if child in having)
-        run.misplaced.pop((leader, gfid), None)
+        leader = run.renames.leaders[gfid] = next(child for child in ranks if child in having)
+        run.renames.misplaced.pop((leader, gfid), None)
     return bool(copies)
 
 
 async def _has_name(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> bool:
-    return (child, gfid) in run.misplaced or bool(await ancestors_on(afr, run, child, gfid))
+    return (child, gfid) in run.renames.misplaced or bool(await ancestors_on(afr, run, child, gfid))
 
 
 async def _copies_of(afr: ReplicaSet, gfid: Gfid) -> dict[int, Iatt]:
@@ -228,10 +224,14 @@ def _ranked(afr: ReplicaSet, run: Run, objects: dict[Gfid, dict[int, Iatt]]) -> 
     """
 
     def merit(child: int) -> tuple[bool, bool, int]:
-        shown = [gfid for gfid in objects if not run.misplaced.get((child, gfid), Loc()).name.startswith(PARKED_PREFIX)]
+        shown = [
+            gfid
+            for gfid in objects
+            if not run.renames.misplaced.get((child, gfid), Loc()).name.startswith(PARKED_PREFIX)
+        ]
         latest = max((objects[gfid][child].ctime_ns for gfid in shown if child in objects[gfid]), default=-1)
         is_complete = child not in afr.replicas.resyncing and child not in afr.suspects.children
-        return run.policy.source == afr.children[child].name, is_complete, latest
+        return run.request.policy.source == afr.children[child].name, is_complete, latest
 
     return sorted(range(len(afr.children)), key=merit, reverse=True)
 

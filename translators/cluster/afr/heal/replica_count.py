@@ -16,10 +16,12 @@ If step 1 fails, the heal drops the unfinished copies that the option does not r
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 
-from volgraph.graph import Fd, Gfid, Loc, Translator
+from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, Translator
 from volgraph.graph._attrs import define
+from volgraph.graph.healing import HealItem, HealReport, NamedPath
 
 from ..changelog import Changelog, Kind, Update
 from ..listing import HIDDEN
@@ -27,8 +29,10 @@ from ..quorum import file_arbiters, unblamed
 from ..read.inspection import copies_of
 from ..reconcile.inode import contents_seem_alike
 from ..replica_set import ReplicaSet
+from ..report import reason_for, replica_errors
 from ..scan import walk
 from .context import HealContext, HealDeferred
+from .run import OnHealed
 
 # --- agreeing on the arbiters -----------------------------------------------------------------------------------------
 # Every copy must record the same set of arbiters. Copies may disagree if a replica was offline when the set changed, or
@@ -227,3 +231,74 @@ async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[
             if outcome.error is not None:
                 raise outcome.error
     return surplus
+
+
+# --- all files of the volume ------------------------------------------------------------------------------------------
+
+
+async def drop_unwanted_copies(afr: ReplicaSet, failed: Sequence[HealItem], compares: bool) -> bool:
+    """Drop the unfinished copies of `failed` files that a lowered replica count no longer requires.
+
+    Called after a heal has failed for those files. Return whether any copy was dropped.
+    """
+    numbers, any_given_up = NumberOfCopies(afr), False
+    with suppress(OSError):  # the report already shows the error
+        if afr.wanted_copies.everywhere or (await numbers.is_settled() and not compares):
+            return False
+        wrong = await numbers.wrong()
+        for item in failed:
+            if (file := wrong.get(item.gfid)) is not None and file.has_surplus(len(afr.children)):
+                with suppress(HealDeferred):
+                    any_given_up |= await give_up_unfinished(afr, item.gfid, file.wanted)
+    return any_given_up
+
+
+async def apply_replica_counts(
+    afr: ReplicaSet, report: HealReport, compares: bool, on_healed: OnHealed, heal: Callable[[], Awaitable[HealReport]]
+) -> None:
+    """After a clean heal, give each file its configured replica count and add the results to `report`.
+
+    Unless `compares` is set, this is done only if the configuration has changed. `heal` fills the new copies.
+    """
+    numbers = NumberOfCopies(afr)
+    if await numbers.is_settled() and (afr.wanted_copies.everywhere or not compares):
+        return
+    wrong = await numbers.wrong()
+    missing = [gfid for gfid, file in wrong.items() if any(child < file.wanted for child in file.file_arbiters)]
+    if wrong:
+        await numbers.unsettled()
+    for gfid in missing:
+        try:
+            await want_copies(afr, gfid, wrong[gfid].wanted)
+        except HealDeferred as error:
+            report.pending.append(HealItem(gfid, reason=str(error)))
+    if missing:
+        report.add(await heal())
+    if report.clean:
+        surplus = {gfid: file.wanted for gfid, file in wrong.items() if file.has_surplus(len(afr.children))}
+        await _remove_all_surplus(afr, report, surplus, on_healed)
+    if report.clean:
+        await numbers.settled()
+
+
+async def _remove_all_surplus(
+    afr: ReplicaSet, report: HealReport, surplus: Mapping[Gfid, int], on_healed: OnHealed
+) -> None:
+    """Remove surplus copies. `surplus` maps each file to the number of copies to keep."""
+    away = [child.name for number, child in enumerate(afr.children) if number not in afr.replicas.up]
+    if surplus and away:
+        why = f"surplus copies are kept until {' and '.join(away)} is online"
+        report.pending.append(HealItem(ROOT_GFID, reason=why, path=NamedPath(b"/")))
+        return
+    for gfid, number in surplus.items():
+        item = HealItem(gfid)
+        try:
+            removed = await remove_surplus(afr, gfid, number)
+        except (HealDeferred, OSError) as error:
+            item.reason, item.errors = reason_for(error), replica_errors(error)
+            (report.pending if isinstance(error, HealDeferred) else report.failed).append(item)
+            continue
+        if removed:  # otherwise the replicas merely disagreed about the arbiters
+            item.reason = f"copy removed from {' and '.join(map(afr.replicas.name_of, sorted(removed)))}"
+            report.healed.append(item)
+            on_healed(item)

@@ -26,7 +26,8 @@ from volgraph.graph.runtime.tasks import checkpoint
 from ..read.inspection import copies_of, look
 from ..replica_set import ReplicaSet
 from .batch import BYTES_MAX, LOCKED_MAX, can_batch_heal, is_small_file
-from .context import Run, lacking
+from .context import lacking
+from .run import Run
 from .throttle import OBJECT_BYTES
 
 HEALS_MAX = 64
@@ -118,7 +119,7 @@ class HealQueue:
             return None
         first = next(iter(group))
         # The heal of any directory may move a misplaced object, and such moves depend on each other.
-        self.size_of_last = ALONE if self._run.misplaced else self._new.get(first, ALONE)
+        self.size_of_last = ALONE if self._run.renames.misplaced else self._new.get(first, ALONE)
         del group[first]
         return first
 
@@ -131,7 +132,7 @@ class HealQueue:
         """Move the next objects from `unknown` to their groups."""
         await checkpoint()
         asked = list(islice(unknown, ASKED_AT_ONCE))
-        made, unfilled = self._run.made, self._run.unfilled
+        made, unfilled = self._run.findings.made, self._run.findings.unfilled
         small = {gfid for gfid in asked if gfid in made and gfid not in unfilled}
         small |= await self._small_files([gfid for gfid in asked if gfid not in made and gfid not in unfilled])
         sizes: dict[Gfid, int | None] = {gfid: ALONE for gfid in asked if gfid not in small}
@@ -167,13 +168,13 @@ class HealQueue:
 
     async def _size_of(self, gfid: Gfid) -> int | None:
         """Return the bytes that fill a new object, `ALONE` for any other object, or None if a replica lacks it."""
-        afr, created_on = self._afr, self._run.unfilled.get(gfid, set())
+        afr, created_on = self._afr, self._run.findings.unfilled.get(gfid, set())
         copies = copies_of(afr.replicas.keys, await look(afr, self._call, Loc(gfid)))
         if len(copies) < len(afr.children):
             return None
         sources = copies.keys() - created_on
         may_be_stale = lacking(copies) | {child for child, copy in copies.items() if any(copy.record.dirty)}
-        if not created_on or not sources or sources & may_be_stale or gfid in self._run.suspicious:
+        if not created_on or not sources or sources & may_be_stale or gfid in self._run.findings.suspicious:
             return ALONE
         if not copies[min(sources)].iatt.is_dir:
             return max(OBJECT_BYTES, *(copy.iatt.size for copy in copies.values()))

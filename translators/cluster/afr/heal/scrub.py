@@ -20,9 +20,10 @@ from ..listing import HIDDEN, entries_of
 from ..quorum import contents_of
 from ..reconcile.inode import seem_alike
 from ..replica_set import ReplicaSet
-from .context import HealContext, Run
+from .context import HealContext
 from .renames import has_move_counters
 from .resync import heal_nested_split_brain
+from .run import Run
 from .throttle import ScrubThrottle
 
 GROUP_MAX = 128
@@ -39,7 +40,7 @@ def can_overlap_comparisons(afr: ReplicaSet, run: Run) -> bool:
     """Return whether a scrub has round trips to save, is not throttled, and can expect the replicas to agree."""
     is_throttled = run.pace.rate < math.inf or isinstance(run.pace, ScrubThrottle)
     is_degraded = not afr.replicas.all_online or afr.suspects.children or afr.suspects.rebuilding
-    return bool(afr.servers) and not (is_throttled or is_degraded or run.misplaced)
+    return bool(afr.servers) and not (is_throttled or is_degraded or run.renames.misplaced)
 
 
 def bytes_to_read(iatt: Iatt) -> int:
@@ -91,8 +92,8 @@ async def _replicas_agree(healing: HealContext) -> bool:
         healing.turn_to(kind)
         if not await (_entries_agree(healing) if kind is Kind.ENTRY else seem_alike(healing, kind)):
             return False
-    if healing.run.edits.counting and Kind.DATA in kinds:
-        healing.run.edits.compared += 1
+    if healing.run.findings.edits.counting and Kind.DATA in kinds:
+        healing.run.findings.edits.compared += 1
     return True
 
 
@@ -109,5 +110,5 @@ async def _entries_agree(healing: HealContext) -> bool:
             return False
     if any(name.startswith(HIDDEN) or is_conflict_copy(name) for name in listings[0]) or await healing.journal():
         return False
-    healing.run.names |= {gfid: (healing.gfid, name) for name, (gfid, _) in listings[0].items()}
+    healing.run.findings.names |= {gfid: (healing.gfid, name) for name, (gfid, _) in listings[0].items()}
     return True

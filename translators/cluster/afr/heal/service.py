@@ -19,7 +19,7 @@ from volgraph.graph import (
     ReplyFuture,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.healing import HealItem, HealReport
+from volgraph.graph.healing import HealReport
 from volgraph.graph.logs import get_logger
 
 from ..reconcile.policy import Policy
@@ -30,6 +30,7 @@ from .context import (
     SplitBrain,
 )
 from .data import STAYS_SECONDS
+from .run import OnHealed
 from .throttle import HealProgress, Throttle
 
 # --- containing unexpected exceptions ---------------------------------------------------------------------------------
@@ -49,10 +50,7 @@ class Faults:
     """The errors whose traceback has been logged. The same one may recur for a million files."""
 
     def report(self, fault: Exception, what: object) -> str:
-        """Log an exception that kept `what` from being healed, and return a one-line message.
-
-        The message must not contain a comma, because callers join such messages with commas.
-        """
+        """Log an exception that kept `what` from being healed, and return a one-line message."""
         *_, place = extract_tb(fault.__traceback__)
         line = f"internal error: {type(fault).__name__} at {os.path.basename(place.filename)}:{place.lineno}"
         trace = None if line in self._traced else fault
@@ -81,17 +79,12 @@ PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 600.0
 """Initial and maximum retry delay of the background heal. It doubles with each error."""
 
 
-OnHealed: TypeAlias = Callable[[HealItem], object]
 Listener: TypeAlias = Callable[[Gfid | None, bool, HealReport], object]
 """A callback for finished heals.
 
 It receives the healed object (None for a volume-wide heal), whether objects without changelog counters were compared
 too, and the report.
 """
-
-
-def ignore(item: object) -> None:
-    """Default callback, for callers that do not want to be notified of each object."""
 
 
 @define(eq=False)
@@ -252,7 +245,7 @@ class HealService(ABC):
             self.trouble = trouble
             self.afr.graph.node_changed()
 
-    def _publish(self, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
+    def publish(self, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
         if self.after_accept is not None and len(self.after_accept) < AFTER_ACCEPT_MAX:
             self.after_accept.append(report)
         for listener in self.listeners:

@@ -29,9 +29,10 @@ from volgraph.translators.common.missed_changes import (
 
 from .. import superblock
 from ..changelog import Changelog, Kind, Update
-from ..heal.context import MANY, lacking
+from ..heal.context import lacking
 from ..heal.history import history_of
 from ..heal.pending import LOOKED_AT_MAX, copies_with_counters, is_conflict, lacks_only_damaged
+from ..heal.run import MANY
 from ..journal import first_journal_page, forget, read_journal
 from ..listing import list_directory
 from ..quorum import direction

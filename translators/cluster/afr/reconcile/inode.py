@@ -83,11 +83,11 @@ async def states_of(healing: HealContext) -> Mapping[int, BaselineState]:
 
     The result is empty if a replica is missing or a brick does not support baselines.
     """
-    if not healing.run.baselines_supported or healing.away or healing.afr.replicas.left_out:
+    if not healing.run.findings.baselines_supported or healing.away or healing.afr.replicas.left_out:
         return {}
     answers = await healing.on_each(healing.copies, Translator.getxattr, healing.call, healing.loc, BASELINE_KEY)
     if any(outcome.errno in (errno.ENODATA, errno.EOPNOTSUPP) for outcome in answers.values()):
-        healing.run.baselines_supported = False
+        healing.run.findings.baselines_supported = False
     try:
         return {
             child: BaselineState.unpack(outcome.reply.values.get(BASELINE_KEY)) for child, outcome in answers.items()
@@ -232,7 +232,7 @@ async def _wait_until_quiet(healing: HealContext, before: Mapping[int, BaselineS
 
 def _are_too_many(healing: HealContext, states: Mapping[int, BaselineState], how: str) -> bool:
     """Count this edit, and return whether there are too many. Raises HealDeferred until all have been counted."""
-    edits = healing.run.edits
+    edits = healing.run.findings.edits
     edits.files.add(healing.gfid)
     if edits.counting:
         raise HealDeferred(f"{how}: deferred until all edits are counted")

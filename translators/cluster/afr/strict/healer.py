@@ -25,7 +25,8 @@ from ..changelog import Kind, packed
 from ..heal.conflict_copies import prune_conflict_copies
 from ..heal.history import ScrubCursor, heal_ended, history_of, note_undecided
 from ..heal.resync import trust_rebuilt
-from ..heal.service import HealService, OnHealed, ignore
+from ..heal.run import OnHealed, ignore
+from ..heal.service import HealService
 from ..heal.throttle import OBJECT_BYTES, HealProgress, Throttle
 from ..read.inspection import ABSENT
 from ..reconcile.policy import Policy
@@ -170,7 +171,7 @@ class StrictHealer(HealService):
         report.healed, report.unlisted = list(run.healed.values()), run.unlisted
         if report.healed:
             self.afr.changed()
-        self._publish(None if scope is None else next(iter(scope), ROOT_GFID), run.verify, report)
+        self.publish(None if scope is None else next(iter(scope), ROOT_GFID), run.verify, report)
         return report
 
     async def _heal_scope(self, run: HealRun, scope: Collection[Gfid]) -> None:

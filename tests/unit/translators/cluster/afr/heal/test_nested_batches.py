@@ -8,9 +8,9 @@ from tests.support.cluster.bench import QUIET, Bench, Switch
 from volgraph.graph import Call, Fd, Graph, Loc
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.heal import daemon, inode
+from volgraph.translators.cluster.afr.heal import inode, runner
 from volgraph.translators.cluster.afr.heal.batch import can_batch_heal
-from volgraph.translators.cluster.afr.heal.context import Run
+from volgraph.translators.cluster.afr.heal.run import Run
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.usefixtures("made_whole")]
 
@@ -67,7 +67,7 @@ def healed_alone(monkeypatch):
             if healing.afr.name == "top" and not healing.may_be_directory:
                 gfids.add(healing.gfid)
 
-    monkeypatch.setattr(daemon, "heal_object", heal_object)
+    monkeypatch.setattr(runner, "heal_object", heal_object)
     return gfids
 
 

@@ -7,7 +7,7 @@ import anyio
 from tests.support.cluster.bench import Bench, clients
 from tests.support.cluster.lock_play import in_virtual_time
 from volgraph.graph import Loc
-from volgraph.translators.cluster.afr.heal.daemon import BUSY_RETRY_SECONDS
+from volgraph.translators.cluster.afr.heal.sweep import BUSY_RETRY_SECONDS
 from volgraph.translators.cluster.afr.locks.held import held
 from volgraph.translators.cluster.afr.locks.internal import InodeLock
 

@@ -13,7 +13,7 @@ import pytest
 from tests.support.cluster.bench import afr_of, healed, mirror
 from volgraph.graph import Gfid, State
 from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.heal import daemon, inode, service
+from volgraph.translators.cluster.afr.heal import inode, runner, service
 from volgraph.translators.cluster.afr.heal.context import HealContext
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -91,7 +91,7 @@ async def test_batch_with_internal_error_falls_back_to_individual_heals(
         waiting.clear()
         raise KeyError(0)
 
-    monkeypatch.setattr(daemon, "heal_batch", fails)
+    monkeypatch.setattr(runner, "heal_batch", fails)
     async with mirror() as bench:
         with bench.without(1):
             for name in "fgh":
