@@ -381,8 +381,9 @@ async def _remaining(afr: Assembly, name: str) -> Remaining:
         report = await afr.pending(on=left)
         report.pending = [item for item in report.pending if item.blamed and not item.sources]
         for item in (await fill_paths(afr, report)).pending:
-            for replica in item.blamed if item.path is not None else ():
-                incomplete.setdefault(replica, []).append(bytes(item.path or b""))
+            if item.path is not None:
+                for replica in item.blamed:
+                    incomplete.setdefault(replica, []).append(bytes(item.path))
     return Remaining(incomplete={replica: sorted(paths) for replica, paths in incomplete.items()})
 
 
@@ -444,9 +445,9 @@ def _foreign_disk(afr: Assembly, name: str, disk: Foreign) -> OSError:
     top: Translator = afr
     while top.parents:
         top = top.parents[0]
-    for node in children_first(top) if disk.pool_id else ():
+    for node in children_first(top):
         for member in members_of(node).values():
-            if member.disk_id == disk.pool_id:
+            if disk.pool_id and member.disk_id == disk.pool_id:
                 move = f"it is the disk of {member.name}: put each disk back in its place, or correct {SPEC}"
                 return refusal(errno.ENOTEMPTY, fact, Remedy(move))
     if disk.files > disk.source_files:

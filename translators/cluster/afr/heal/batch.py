@@ -123,36 +123,60 @@ def need_of(healing: HealContext) -> HealNeed | None:
     if not _are_only_stale(healing, sinks) or may_hide_an_edit(healing) or later_than_accusers(copies):
         return None
     sources = frozenset(copies) - sinks
-    file_arbiters, *others = {copies[source].record.file_arbiters for source in sources}
-    if (
-        others
-        or not sources - file_arbiters
-        or any(copies[sink].record.file_arbiters - file_arbiters for sink in sinks)
-    ):
+    if (file_arbiters := _agreed_arbiters(copies, sources)) is None:
         return None
-    missed = {_kinds_missed(healing, sources, sink) for sink in sinks}
-    source, kinds = min(sources - file_arbiters), missed.pop()
-    incomplete = any(any(copies[sink].record.incomplete) for sink in sinks)
-    if missed or Kind.ENTRY in kinds or (incomplete and Kind.DATA not in kinds):
+    if (kinds := _kinds_to_heal(healing, sources, sinks)) is None:
         return None
+    source = min(sources - file_arbiters)
     iatt, data = copies[source].iatt, None
     if Kind.DATA in kinds:
         data = healing.xattrs[source].get(CONTENT_KEY, b"")
         if len(data) != iatt.size or may_have_holes(iatt, data):
             return None
-    attributes = NewAttributes(atime_ns=iatt.atime_ns, mtime_ns=iatt.mtime_ns)
-    xattrs = dict[int, Mapping[str, bytes]]()
-    for sink in sinks if Kind.METADATA in kinds else ():
-        had = copies[sink].iatt
-        if (had.mode, had.uid, had.gid) != (iatt.mode, iatt.uid, iatt.gid):
-            attributes.mode, attributes.uid, attributes.gid = iatt.mode & 0o7777, iatt.uid, iatt.gid
-        wanted, present = xattrs_to_share(healing.afr.replicas.keys, healing.xattrs[source], healing.xattrs[sink])
-        if not present.keys() <= wanted.keys():
-            return None
-        xattrs[sink] = {name: value for name, value in wanted.items() if present.get(name) != value}
+    metadata_sinks = sinks if Kind.METADATA in kinds else frozenset()
+    if (xattrs := _xattrs_to_set(healing, source, metadata_sinks)) is None:
+        return None
+    attributes = _attributes_to_set(healing, source, metadata_sinks)
     to_write = frozenset(sink for sink in sinks - file_arbiters if data is not None and not _holds(healing, sink, data))
     unrecorded = {sink: file_arbiters - copies[sink].record.file_arbiters for sink in sinks}
     return HealNeed(sources, sinks, data, to_write, attributes, xattrs, unrecorded)
+
+
+def _agreed_arbiters(copies: Mapping[int, Copy], sources: frozenset[int]) -> frozenset[int] | None:
+    """Return the file's arbiters if the sources agree on them, one source has data, and no sink records others."""
+    arbiters, *others = {copies[source].record.file_arbiters for source in sources}
+    if others or sources <= arbiters or any(copy.record.file_arbiters - arbiters for copy in copies.values()):
+        return None
+    return arbiters
+
+
+def _kinds_to_heal(healing: HealContext, sources: frozenset[int], sinks: frozenset[int]) -> tuple[Kind, ...] | None:
+    """Return the kinds of change that all sinks have missed alike, if healing those leaves them complete."""
+    kinds, *others = {_kinds_missed(healing, sources, sink) for sink in sinks}
+    stays_partial = Kind.DATA not in kinds and any(any(healing.copies[sink].record.incomplete) for sink in sinks)
+    return None if others or Kind.ENTRY in kinds or stays_partial else kinds
+
+
+def _xattrs_to_set(healing: HealContext, source: int, sinks: frozenset[int]) -> dict[int, Mapping[str, bytes]] | None:
+    """Return `HealNeed.xattrs`, or None if an xattr has to be removed."""
+    xattrs = dict[int, Mapping[str, bytes]]()
+    for sink in sinks:
+        wanted, present = xattrs_to_share(healing.keys, healing.xattrs[source], healing.xattrs[sink])
+        if not present.keys() <= wanted.keys():
+            return None
+        xattrs[sink] = {name: value for name, value in wanted.items() if present.get(name) != value}
+    return xattrs
+
+
+def _attributes_to_set(healing: HealContext, source: int, sinks: frozenset[int]) -> NewAttributes:
+    """Return the source's times, and its mode and owner if they differ on one of the `sinks`."""
+    iatt = healing.copies[source].iatt
+    attributes = NewAttributes(atime_ns=iatt.atime_ns, mtime_ns=iatt.mtime_ns)
+    for sink in sinks:
+        old = healing.copies[sink].iatt
+        if (old.mode, old.uid, old.gid) != (iatt.mode, iatt.uid, iatt.gid):
+            attributes.mode, attributes.uid, attributes.gid = iatt.mode & 0o7777, iatt.uid, iatt.gid
+    return attributes
 
 
 def need_of_missing(healing: HealContext, sinks: frozenset[int]) -> HealNeed | None:

@@ -291,8 +291,10 @@ async def unreadable_copies(healing: HealContext, error: OSError) -> frozenset[i
 
     That error is raised again if no copy is at fault, or all are.
     """
+    if error.errno not in READ_ERRNOS:
+        raise error
     found = set[int]()
-    for child, copy in sorted(healing.copies.items()) if error.errno in READ_ERRNOS else ():
+    for child, copy in sorted(healing.copies.items()):
         try:
             await checksums(healing.afr, healing.call, {child: copy.iatt})
         except OSError as refusal:

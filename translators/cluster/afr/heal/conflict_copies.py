@@ -80,7 +80,7 @@ async def _change(afr: ReplicaSet, new: Iterable[ConflictCopy] = (), forget: boo
 async def _places(afr: ReplicaSet) -> list[ConflictCopy]:
     """Return the union of all lists, since a replica that was offline may have missed additions."""
     found = dict.fromkeys(place for each in await _lists(afr) for place in each)
-    return [place for place in found if place[1] == EVERY or (place[0], EVERY) not in found]
+    return [(directory, name) for directory, name in found if name == EVERY or (directory, EVERY) not in found]
 
 
 async def _lists(afr: ReplicaSet) -> list[Sequence[ConflictCopy]]:
@@ -95,7 +95,7 @@ async def _lists(afr: ReplicaSet) -> list[Sequence[ConflictCopy]]:
 
 
 def _has(known: Collection[ConflictCopy], places: Iterable[ConflictCopy]) -> bool:
-    return all(place in known or (place[0], EVERY) in known for place in places)
+    return all((directory, name) in known or (directory, EVERY) in known for directory, name in places)
 
 
 async def _still_there(afr: ReplicaSet, places: Iterable[ConflictCopy]) -> list[ConflictCopy]:

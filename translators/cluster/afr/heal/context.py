@@ -46,6 +46,7 @@ from ..changelog import (
     NO_PRE_IMAGES,
     NONE,
     Changelog,
+    Counters,
     Journal,
     Keys,
     Kind,
@@ -282,13 +283,7 @@ class HealContext:
         """
         self.members = sorted(self.afr.replicas.up)
         if not self.some_copies:
-            if self._locked_on is not None and self._locked_on != self.afr.replicas.up - self.damaged:
-                changed = self._locked_on ^ (self.afr.replicas.up - self.damaged)
-                raise MembershipChanged(f"{self.names(sorted(changed))} went online or offline during the heal")
-            if self.away and not self.afr.may_heal:
-                kept_out = any(self.afr.replicas.name_of(child) in self.afr.kept_out for child in self.away)
-                raise HealDeferred(f"{self.names(self.away)} must {'be admitted' if kept_out else 'be online'} first")
-            self._require_all_copies_below()
+            self._require_members()
         outcomes = await look(
             self.afr, self.call, self.loc, {"list-xattr": 1, **(settling(*settled) if settled else {})}
         )
@@ -304,6 +299,16 @@ class HealContext:
         self.know(outcomes)
         if self.some_copies:
             self.members = sorted(self.found)
+
+    def _require_members(self) -> None:
+        """Raise HealDeferred unless the online children suffice for a heal, and are those that are locked."""
+        if self._locked_on is not None and self._locked_on != self.afr.replicas.up - self.damaged:
+            changed = self._locked_on ^ (self.afr.replicas.up - self.damaged)
+            raise MembershipChanged(f"{self.names(sorted(changed))} went online or offline during the heal")
+        if self.away and not self.afr.may_heal:
+            kept_out = any(self.afr.replicas.name_of(child) in self.afr.kept_out for child in self.away)
+            raise HealDeferred(f"{self.names(self.away)} must {'be admitted' if kept_out else 'be online'} first")
+        self._require_all_copies_below()
 
     async def refresh(self) -> None:
         """Inspect the copies again, and check that all members still have the object. A client may have removed it."""
@@ -504,8 +509,7 @@ class HealContext:
         records = {witness: self.found[witness].record for witness in sorted(good)}
         filled = self.afr.suspects.rebuilding
         behind = (self.found.keys() - good - filled) | self._stale_nonmembers(kind, records.values())
-        journal = await self._held_by(behind - self.found.keys(), kind) if behind else {}
-        keys, missed = self.keys, self.keys.journal_entries(journal, behind)
+        keys, missed = self.keys, await self._journal_entries_for(behind, kind)
         healed = {other for other in good for record in records.values() if record.pending[other][kind]}
         healed |= filled & set(good)
         if kind is not Kind.DATA:
@@ -513,11 +517,9 @@ class HealContext:
         if kind is Kind.ENTRY and len(await self.journal()) > LONG:
             await forget(self.afr, self.call, self.gfid, healed, records)
         for witness, record in records.items():
-            marks = {keys.pending[other]: about(record.pending[other], kind) for other in good}
-            marks |= {key: about(counters, kind) for key, counters in record.dirty_counters(keys).items()}
-            marks[keys.incomplete] = record.incomplete if kind is Kind.DATA else NONE
+            counters = self._counters_to_clear(record, kind, good)
             unblamed = [other for other in sorted(behind) if not record.pending[other][kind]]
-            await self.store(clear(marks) | keys.blame(unblamed, [kind]) | missed, [witness])
+            await self.store(clear(counters) | keys.blame(unblamed, [kind]) | missed, [witness])
         if kind is Kind.DATA:
             await self._clear_pending_on_unhealed(good)
         if kind is Kind.ENTRY and not behind and await self.journal():
@@ -527,6 +529,14 @@ class HealContext:
             {witness for witness in good if any(records[witness].pending[other][kind] for other in healed)}
         )
         self.afr.replicas.invalidate(self.gfid)
+
+    def _counters_to_clear(self, record: Changelog, kind: Kind, good: Collection[int]) -> dict[str, Counters]:
+        """Return one copy's blame of the `good` copies, its dirty flags and, for data, its partial flag."""
+        keys = self.keys
+        found = {keys.pending[other]: about(record.pending[other], kind) for other in good}
+        found |= {key: about(counters, kind) for key, counters in record.dirty_counters(keys).items()}
+        found[keys.incomplete] = record.incomplete if kind is Kind.DATA else NONE
+        return found
 
     async def _clear_pending_on_unhealed(self, good: frozenset[int]) -> None:
         """Clear the blame against healed copies on any copy that could not be healed, such as on a full disk.
@@ -576,6 +586,11 @@ class HealContext:
         if self._journal is None:
             self._journal = await merged_journal(self.afr, self.call, self.gfid)
         return self._journal
+
+    async def _journal_entries_for(self, stale: set[int], kind: Kind) -> Update:
+        """Return the update that journals what the `stale` replicas have missed."""
+        journal = await self._held_by(stale - self.found.keys(), kind) if stale else {}
+        return self.keys.journal_entries(journal, stale)
 
     async def _held_by(self, away: Collection[int], kind: Kind) -> Journal:
         """Return `journal`, with further possible pre-images for the replicas in `away`.
@@ -627,7 +642,9 @@ class HealContext:
 
     async def store(self, update: Update, on: Iterable[int], gfid: Gfid | None = None) -> None:
         """Apply a changelog update to this object, or to `gfid`, on one child after another, unless it is empty."""
-        for child in sorted(on) if update else ():
+        if not update:
+            return
+        for child in sorted(on):
             with naming_full_replica(self.name(child)):
                 await update.store(self.child(child), self.call, Loc(gfid or self.gfid))
 
@@ -702,8 +719,9 @@ class HealContext:
             if kind is not Kind.METADATA:
                 locks.enter_context(self.afr.transactions.released((self.gfid,)))
             await self._take(lock, self.afr.healing_domain, waits or self.run.request.is_awaited, locks)
-            self._client_lock = lock, await locks.enter_async_context(AsyncExitStack())
-            await self._take(lock, self.afr.name, True, self._client_lock[1])
+            release = await locks.enter_async_context(AsyncExitStack())
+            self._client_lock = lock, release
+            await self._take(lock, self.afr.name, True, release)
             self._locked_on = frozenset(self.members)
             try:
                 yield

@@ -196,13 +196,7 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
             postponed = {max(differing)}
     behind_and_edited, equal = await _check_edited_sinks(healing, source, unkept)
     edited += behind_and_edited
-    for child in edited:
-        try:
-            found(await save_data_as_conflict(healing, child))
-        except FileNotFoundError as error:
-            raise HealBlocked(
-                f"no directory entry on {healing.name(child)}: its directory must be healed first"
-            ) from error
+    await _save_edits(healing, edited, found)
     sinks -= equal
     sources |= equal
     if sinks:
@@ -222,6 +216,16 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
         return await heal_data(healing, found)
     _raise_for_unhealed(healing, rewriting.errors)
     return True
+
+
+async def _save_edits(healing: HealContext, edited: Collection[int], found: Callable[[Gfid], None]) -> None:
+    for child in edited:
+        try:
+            found(await save_data_as_conflict(healing, child))
+        except FileNotFoundError as error:
+            raise HealBlocked(
+                f"no directory entry on {healing.name(child)}: its directory must be healed first"
+            ) from error
 
 
 async def _confirm_equal(healing: HealContext, source: int, others: Collection[int]) -> set[int]:
@@ -253,22 +257,8 @@ async def _decided(healing: HealContext, found: Callable[[Gfid], None]) -> Direc
     2. Only one has changed since the baseline: that one (see `sources_by_baseline`).
     3. They differ in another way, or no copy is complete: those that the policy chooses. Every other version is saved
        as a conflict copy, unless the policy discards it. Raises SplitBrain if there is no policy or it cannot decide.
-
-    A partial copy is not a version if another copy is complete. HealDeferred is raised if a complete one may be
-    offline. A copy that a heal created on a resyncing replica is not a version either, unless it is the only complete
-    one. If all copies are partial, an empty one is not a version: a heal may just have created it, and it would win as
-    the newest.
     """
-    incomplete = frozenset(child for child, copy in healing.copies.items() if any(copy.record.incomplete))
-    if incomplete and healing.away and not healing.resolving:
-        raise HealDeferred(
-            f"{healing.names(healing.away)} must be online first: the copy on {healing.names(incomplete)} is partial"
-        )
-    resyncing = await _awaiting_resync(healing)
-    whole = (healing.copies.keys() - incomplete - resyncing) or frozenset(filter(healing.has_version, resyncing))
-    nowhere_whole = not whole
-    versions = whole or {child for child, copy in healing.copies.items() if copy.iatt.size}
-    healing.without_version = frozenset(healing.copies.keys() - versions if versions else ())
+    nowhere_whole = not await _select_versions(healing)
     files = {child: copy.iatt for child, copy in healing.copies.items() if child not in healing.without_version}
     compared = await compare_bytes(healing.afr, healing.call, files)
     if nowhere_whole:
@@ -285,9 +275,7 @@ async def _decided(healing: HealContext, found: Callable[[Gfid], None]) -> Direc
     if not (nowhere_whole or healing.away):  # otherwise a returning replica may resolve the split-brain
         healing.afr.files.in_conflict(healing.gfid)
     right = choose(healing, compared.groups, why)
-    losers = [min(group) for group in compared.groups if group != right and not healing.policy.discard]
-    if any([await has_more_blocks(healing, child, healing.gfid) for child in losers]):
-        raise healing.conflict(f"{why}; {CANNOT_BE_KEPT}")
+    losers = await _losers_to_save(healing, [group for group in compared.groups if group != right], why)
     if not nowhere_whole:
         healing.afr.files.decided(healing.gfid, right)
     for child in losers:
@@ -295,6 +283,34 @@ async def _decided(healing: HealContext, found: Callable[[Gfid], None]) -> Direc
     others = frozenset(files) - right
     await healing.record_preimage(PreImage.of(files[min(others or right)]))
     return Direction(right, others | healing.without_version)
+
+
+async def _losers_to_save(healing: HealContext, groups: Collection[frozenset[int]], why: str) -> list[int]:
+    """Return one replica of each losing version that is to be kept. Raise SplitBrain if one cannot be saved."""
+    losers = [] if healing.policy.discard else [min(group) for group in groups]
+    if any([await has_more_blocks(healing, child, healing.gfid) for child in losers]):
+        raise healing.conflict(f"{why}; {CANNOT_BE_KEPT}")
+    return losers
+
+
+async def _select_versions(healing: HealContext) -> bool:
+    """Set `healing.without_version`, and return whether any copy is complete.
+
+    A partial copy is not a version if another copy is complete. HealDeferred is raised if a complete one may be
+    offline. A copy that a heal created on a resyncing replica is not a version either, unless it is the only complete
+    one. If all copies are partial, an empty one is not a version: a heal may just have created it, and it would win as
+    the newest.
+    """
+    incomplete = frozenset(child for child, copy in healing.copies.items() if any(copy.record.incomplete))
+    if incomplete and healing.away and not healing.resolving:
+        raise HealDeferred(
+            f"{healing.names(healing.away)} must be online first: the copy on {healing.names(incomplete)} is partial"
+        )
+    resyncing = await _awaiting_resync(healing)
+    whole = (healing.copies.keys() - incomplete - resyncing) or frozenset(filter(healing.has_version, resyncing))
+    versions = whole or {child for child, copy in healing.copies.items() if copy.iatt.size}
+    healing.without_version = frozenset(healing.copies.keys() - versions if versions else ())
+    return bool(whole)
 
 
 def _arbiter_blames_all(healing: HealContext, whole: Collection[int]) -> bool:

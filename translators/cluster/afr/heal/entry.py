@@ -421,20 +421,7 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
     direction, everyone = healing.directed(Kind.ENTRY), frozenset(healing.members)
     entries = await _begin(healing, found)
     await entries.plan()
-    batches = _batches(healing)
-    try:
-        entries.report_replaced_on_both()
-        await entries.apply(batches)
-        for batch in batches:
-            if batch.files:
-                healing.before_sync()
-                await batch.end()
-    finally:
-        for batch in batches:
-            await batch.unlock_all()
-            healing.created_files = [*healing.created_files, *batch.healed]
-            for gfid in batch.begun - {file.gfid for file in batch.healed}:
-                found(gfid)
+    await _apply_with_batches(entries)
     winners = {name: each.iatt for name, each in entries.winners.items()}
     healing.run.findings.names |= {iatt.gfid: (healing.gfid, name) for name, iatt in winners.items()}
     if entries.split:
@@ -459,6 +446,25 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
     await forget_removed_directories(healing, await healing.journal(), everyone)
     await healing.clear_pending(Kind.ENTRY, everyone)
     return entries.changed or not entries.damaged
+
+
+async def _apply_with_batches(entries: DirectoryHeal) -> None:
+    """Carry out the plans. A file that a batch has begun but not finished is queued for a heal of its own."""
+    healing = entries.healing
+    batches = _batches(healing)
+    try:
+        entries.report_replaced_on_both()
+        await entries.apply(batches)
+        for batch in batches:
+            if batch.files:
+                healing.before_sync()
+                await batch.end()
+    finally:
+        for batch in batches:
+            await batch.unlock_all()
+            healing.created_files = [*healing.created_files, *batch.healed]
+            for gfid in batch.begun - {file.gfid for file in batch.healed}:
+                entries.found(gfid)
 
 
 def _batches(healing: HealContext) -> Sequence[DirectCopy | MissingFiles]:
@@ -651,7 +657,9 @@ class DirectoryHeal:
 
         Otherwise it would remain as an empty file, which is neither the old state nor the requested one.
         """
-        for name, holding in list(self.holders.items()) if self.directory.in_doubt else ():
+        if not self.directory.in_doubt:
+            return
+        for name, holding in list(self.holders.items()):
             for gfid in {iatt.gfid for iatt in holding.values() if iatt.is_file}:
                 having = [child for child in sorted(holding) if holding[child].gfid == gfid]
                 if len(having) < len(self.healing.members) and await only_arbiters_have(self.healing, gfid):
@@ -748,11 +756,11 @@ class DirectoryHeal:
         The first name of such a file gets a new gfid. That must be the new name, since clients may have the file open
         under the old one.
         """
-        names = defaultdict[Gfid, list[tuple[int, bytes]]](list)
+        ctimes = defaultdict[Gfid, dict[bytes, int]](dict)
         for name, plan in self.winners.items():
             if plan.iatt.is_file and plan.iatt.nlink == 1:
-                names[plan.iatt.gfid].append((plan.iatt.ctime_ns, name))
-        new = {max(each)[1] for each in names.values() if len(each) > 1}
+                ctimes[plan.iatt.gfid][name] = plan.iatt.ctime_ns
+        new = {max(sorted(names, reverse=True), key=names.__getitem__) for names in ctimes.values() if len(names) > 1}
         return sorted(self.holders, key=lambda name: (name not in new, name))
 
     def _missing_files(self) -> Iterator[MissingFile]:
@@ -1001,15 +1009,17 @@ class DirectoryHeal:
         That is, the volume removed it, while an offline replica gave it this name, either out of band or through the
         volume.
         """
+        if is_conflict_copy(name):
+            return
         healing, entry = self.healing, self.judge.entry(name)
-        for holder in sorted(holders) if not is_conflict_copy(name) else ():
+        for holder in sorted(holders):
             if entry.is_outdated(holder):
                 continue
             if await self.judge.moved_at(holder, gfid) and not await healing.has(child, gfid):
                 await forget_tree(healing, gfid, [holder])
                 return
         was_here = any(entry.missed.get(holder, LACKED).gfid == gfid for holder in holders)
-        was_moved_here = entry.has_missed(child) and not was_here and not is_conflict_copy(name)
+        was_moved_here = entry.has_missed(child) and not was_here
         if was_moved_here and not healing.afr.replicas.quorum.overlaps and await has_removed(healing, child, gfid):
             await forget_tree(healing, gfid, holders)
 

@@ -140,9 +140,10 @@ class EntryActions:
         that is being rebuilt receives those without blame.
         """
         healing, node = self.healing, self.healing.child(sink)
-        for witness in holders if sink not in healing.afr.suspects.rebuilding else ():
-            held = await self._pre_images_for(witness, sink, iatt, out_of_band)
-            await healing.store(healing.keys.blame([sink], contents_of(iatt), held), [witness], iatt.gfid)
+        if sink not in healing.afr.suspects.rebuilding:
+            for witness in holders:
+                pre_images = await self._pre_images_for(witness, sink, iatt, out_of_band)
+                await healing.store(healing.keys.blame([sink], contents_of(iatt), pre_images), [witness], iatt.gfid)
         healing.afr.replicas.invalidate(iatt.gfid)
         asked: dict[str, Any] = {"gfid-req": iatt.gfid}
         if iatt.is_file:  # it starts empty, and must not be read like that if the other replicas go offline
@@ -203,8 +204,9 @@ class EntryActions:
                 await node.rmdir(call, place)
                 gone[paths[place.gfid]] = True
                 await forget(self.healing.afr, call, place.gfid, [child], self.sources - {child})
-                for source in self.sources if not self.healing.away else ():
-                    await delete_entry_index(self.healing.child(source), call, place.gfid)
+                if not self.healing.away:
+                    for source in self.sources:
+                        await delete_entry_index(self.healing.child(source), call, place.gfid)
         finally:
             self.healing.progress = self.healing.progress or any(gone.values())
             if needed:  # another object takes the name

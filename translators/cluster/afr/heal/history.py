@@ -49,7 +49,9 @@ async def _store(afr: ReplicaSet, history: History) -> None:
 async def stored_leaves(afr: ReplicaSet) -> dict[str, int]:
     """Return the recorded number of replicas behind each protocol client that is still below the mirror."""
     clients, found = {node.name for node in children_first(afr) if node.remote}, dict[str, int]()
-    for root in afr.replicas.online_roots() if clients else ():
+    if not clients:
+        return {}
+    for root in afr.replicas.online_roots():
         with suppress(OSError):
             found |= (await root.load("leaves")).leaves
     return {name: count for name, count in found.items() if name in clients}

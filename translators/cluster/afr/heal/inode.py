@@ -68,41 +68,58 @@ async def _heal(healing: HealContext, found: Callable[[Gfid], None]) -> Result:
     await heal_nested_split_brain(healing)
     if was_changed_by_others(healing) or may_hide_an_edit(healing) or _is_due_for_verification(healing):
         healing.request_comparison(healing.gfid)
-    marked = healing.afr.suspects.rebuilding or any(copy.record.marked for copy in healing.copies.values())
-    if not marked and not healing.compares and not healing.run.request.resolving:
+    if not _may_need_heal(healing):
         return Result.NOTHING
     healing.require_all()
-    healed = False
     kinds = contents_of(next(iter(healing.copies.values())).iatt)
-    if healing.run.request.thorough and healing.run.findings.edits.counting and Kind.DATA in kinds:
-        healing.run.findings.edits.compared += 1
-    unseen = healing.compares and Kind.DATA in kinds and len(healing.copies) > 2 and healing.marked(Kind.DATA)
-    for kind in kinds:
-        if kind not in healing.run.request.kinds:
-            continue
-        healing.turn_to(kind)
-        compared = healing.compares or (healing.run.request.resolving and kind is Kind.METADATA)
-        if not healing.marked(kind) and (not compared or await seem_alike(healing, kind)):
-            continue
-        async with healing.locked(kind, settle=True):
-            if not compared and not healing.marked(kind):
-                continue  # the dirty flag was that of a live client, which has released its lock for this heal
-            if kind is Kind.DATA:
-                await agree_on_arbiters(healing)
-            healed = await HEALERS[kind](healing, found) or healed
-    if unseen:
-        await _compare_after_heal(healing, found)
+    healed = await _heal_kinds(healing, kinds, found)
     for kind in Kind:
         if kind not in kinds and not (kind is Kind.DATA and Kind.ENTRY in kinds):  # missed entries also count as data
             await clear_counters(healing, kind)
     healing.turn_to(None)
-    away = [child for child in healing.away if child not in healing.damaged]
-    if any(any(copy.record.pending[child]) for copy in healing.copies.values() for child in away):
-        healing.progress = healing.progress or healed
-        raise HealDeferred(f"{healing.names(away)} must be online first")
+    _defer_if_offline_sinks(healing, healed)
     if healed and Kind.DATA in kinds and (healing.compares or healing.followed):
         await _store_baselines(healing)
     return Result.HEALED if healed else Result.NOTHING
+
+
+def _may_need_heal(healing: HealContext) -> bool:
+    has_counters = any(copy.record.marked for copy in healing.copies.values())
+    return has_counters or bool(healing.afr.suspects.rebuilding) or healing.compares or healing.run.request.resolving
+
+
+async def _heal_kinds(healing: HealContext, kinds: Collection[Kind], found: Callable[[Gfid], None]) -> bool:
+    """Heal those of the object's `kinds` of change that were requested. Return whether any needed it."""
+    request, edits, is_file = healing.run.request, healing.run.findings.edits, Kind.DATA in kinds
+    if request.thorough and edits.counting and is_file:
+        edits.compared += 1
+    has_uncompared_sources = healing.compares and is_file and len(healing.copies) > 2 and healing.marked(Kind.DATA)
+    healed = [await _heal_kind(healing, kind, found) for kind in kinds if kind in request.kinds]
+    if has_uncompared_sources:
+        await _compare_after_heal(healing, found)
+    return any(healed)
+
+
+async def _heal_kind(healing: HealContext, kind: Kind, found: Callable[[Gfid], None]) -> bool:
+    """Heal one kind of change under its lock. Return whether there was anything to heal."""
+    healing.turn_to(kind)
+    compares = healing.compares or (healing.run.request.resolving and kind is Kind.METADATA)
+    if not healing.marked(kind) and (not compares or await seem_alike(healing, kind)):
+        return False
+    async with healing.locked(kind, settle=True):
+        if not compares and not healing.marked(kind):
+            return False  # the dirty flag was that of a live client, which has released its lock for this heal
+        if kind is Kind.DATA:
+            await agree_on_arbiters(healing)
+        return await HEALERS[kind](healing, found)
+
+
+def _defer_if_offline_sinks(healing: HealContext, healed: bool) -> None:
+    """Raise HealDeferred if an offline replica is blamed. What was `healed` on the others counts as progress."""
+    offline = [child for child in healing.away if child not in healing.damaged]
+    if any(any(copy.record.pending[child]) for copy in healing.copies.values() for child in offline):
+        healing.progress = healing.progress or healed
+        raise HealDeferred(f"{healing.names(offline)} must be online first")
 
 
 def _is_due_for_verification(healing: HealContext) -> bool:
@@ -179,7 +196,8 @@ async def forget_moved_out_files(afr: ReplicaSet, run: Run, gfids: Iterable[Gfid
                 for kind in Kind:
                     await clear_counters(healing, kind)
                 left.append(gfid)
-                missed += [copies.keys()] if lacking(copies) else []
+                if lacking(copies):
+                    missed.append(copies.keys())
     if missed:
         where = " and ".join(map(afr.replicas.name_of, sorted(set[int]().union(*missed))))
         what = f"files that were moved out of {where} before they were replicated: {len(missed)}"

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 
-from volgraph.graph import ROOT_LOC, Answers, Gfid, Loc, LookedUp, Translator, children_first
+from volgraph.graph import ROOT_LOC, Answers, Call, Gfid, Loc, LookedUp, Translator, children_first
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.healing import Backlog
 from volgraph.graph.runtime.tasks import checkpoint
@@ -71,12 +71,17 @@ async def lacks_only_damaged(afr: ReplicaSet, child: int) -> bool:
             if not found:
                 return False
             out_of_reach |= found
-    others = [other for other in afr.replicas.children_up() if afr.replicas.index[other] != child]
-    for gfid in sorted(damaged):  # whatever the replica lacks below a damaged directory is out of its reach too
+    return absent <= out_of_reach | await _below_damaged(afr, call, child, damaged, absent)
+
+
+async def _below_damaged(afr: ReplicaSet, call: Call, child: int, damaged: set[Gfid], absent: set[Gfid]) -> set[Gfid]:
+    """Return what other replicas have in the child's `damaged` directories, and in `absent` ones below those."""
+    others, found = [other for other in afr.replicas.children_up() if afr.replicas.index[other] != child], set[Gfid]()
+    for gfid in sorted(damaged):
         async for directory in walk(others, call, gfid, skips=lambda *_: True):
-            out_of_reach |= {iatt.gfid for iatt in directory.objects}
+            found |= {iatt.gfid for iatt in directory.objects}
             directory.entries = [each for each in directory.entries if each.iatt and each.iatt.gfid in absent]
-    return absent <= out_of_reach
+    return found
 
 
 async def _can_list(afr: ReplicaSet, directory: Gfid, child: int) -> bool:
@@ -94,7 +99,9 @@ async def _damaged_in(afr: ReplicaSet, directory: Gfid, child: int) -> set[Gfid]
     """
     call, found, others = afr.replicas.own_call(), {directory}, list[Gfid | None]()
     names = [name for name, copies in (await merged_journal(afr, call, directory)).items() if child in copies]
-    for name in names if len(names) <= DAMAGE_CHECKS_MAX else ():
+    if not 0 < len(names) <= DAMAGE_CHECKS_MAX:
+        return set()
+    for name in names:
         outcomes = await look(afr, call, Loc(parent=directory, name=name))
         if (here := outcomes.pop(child, None)) is None:
             return set()  # it has gone offline
@@ -105,7 +112,7 @@ async def _damaged_in(afr: ReplicaSet, directory: Gfid, child: int) -> set[Gfid]
             others.append(here.value.iatt.gfid if here.value is not None and not gfids else None)
         else:
             found |= gfids
-    return found if 0 < len(names) <= DAMAGE_CHECKS_MAX and found.issuperset(others) else set()
+    return found if found.issuperset(others) else set()
 
 
 async def damaged_names(afr: ReplicaSet, directories: Sequence[Gfid]) -> dict[str, tuple[str, ...]]:
@@ -201,11 +208,11 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
 
     `unmarked` gives, by directory, the replicas that lack something in it although it may have no counters.
     """
-    looked_at = sorted(candidates)[:LOOKED_AT_MAX]
+    sample = sorted(candidates)[:LOOKED_AT_MAX]
     marked, conflicts, unfinished, missed, lacks = 0, 0, list[Gfid](), Counter[str](), Counter[str]()
     directories, unmarked = list[Gfid](), {gfid: unmarked[gfid] for gfid in unmarked if gfid in candidates}
     to_lock: dict[Gfid, Collection[Copy]] = {}
-    async for gfid, copies in copies_with_counters(afr, looked_at):
+    async for gfid, copies in copies_with_counters(afr, sample):
         unmarked.pop(gfid, None)
         blamed = lacking(copies)
         if not blamed and afr.transactions.is_open(gfid):
@@ -217,44 +224,49 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
             if next(iter(copies.values())).iatt.is_dir:
                 directories.append(gfid)
             missed.update(map(afr.replicas.name_of, blamed))
-            lacks.update({afr.replicas.name_of(child): _lacking(copies, child, blamed) for child in blamed})
+            lacks.update({afr.replicas.name_of(child): _bytes_to_heal(copies, child, blamed) for child in blamed})
         else:
             unfinished.append(gfid)
             if len(to_lock) < LOCKED_MAX:
                 to_lock[gfid] = copies.values()
-    left = 0
     if is_local(afr):  # otherwise another client may be changing it
-        # Check again: a change that was in progress the first time and has since ended leaves no dirty flag.
-        async for gfid, copies in copies_with_counters(afr, unfinished):
-            left += not lacking(copies) and not afr.transactions.is_open(gfid)
+        left = await _count_still_dirty(afr, unfinished)
         marked += left - len(unfinished)
     else:
         left = sum([await has_abandoned_change(afr, gfid, copies) for gfid, copies in to_lock.items()])
         left = left and left * len(unfinished) // len(to_lock)
-    scale = len(candidates) / max(1, len(looked_at))
+    scale = len(candidates) / max(1, len(sample))
 
-    def all_of(number: int) -> int:
+    def scaled(number: int) -> int:
         return round(number * scale)
 
-    all_missed = Counter({name: all_of(number) for name, number in missed.items()})
+    all_missed = Counter({name: scaled(number) for name, number in missed.items()})
     all_missed.update(afr.replicas.name_of(child) for children in unmarked.values() for child in children)
     return Backlog(
-        all_of(marked) + len(unmarked),
-        all_of(conflicts),
-        all_of(left),
+        scaled(marked) + len(unmarked),
+        scaled(conflicts),
+        scaled(left),
         dict(all_missed),
-        {name: all_of(size) for name, size in lacks.items()},
+        {name: scaled(size) for name, size in lacks.items()},
         await names_to_remove(afr, directories),
         await damaged_names(afr, directories),
     )
 
 
-def _lacking(copies: Mapping[int, Copy], child: int, blamed: Collection[int]) -> int:
+async def _count_still_dirty(afr: ReplicaSet, gfids: Sequence[Gfid]) -> int:
+    """Check dirty objects again: a change that was in progress the first time and has since ended leaves no flag."""
+    dirty = 0
+    async for gfid, copies in copies_with_counters(afr, gfids):
+        dirty += not lacking(copies) and not afr.transactions.is_open(gfid)
+    return dirty
+
+
+def _bytes_to_heal(copies: Mapping[int, Copy], child: int, blamed: Collection[int]) -> int:
     """Return the disk space, in bytes, that healing this copy will take."""
     if child in file_arbiters(copies):
         return 0
-    right = max(
+    needed = max(
         (copy.iatt.blocks for good, copy in copies.items() if good not in blamed and copy.iatt.is_file), default=0
     )
     here = copies[child].iatt.blocks if child in copies else 0
-    return max(0, right - here) * BLOCK_BYTES
+    return max(0, needed - here) * BLOCK_BYTES

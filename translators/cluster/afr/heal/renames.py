@@ -407,7 +407,9 @@ async def _archived(healing: HealContext, other: int, child: int) -> Gfid | None
 async def _protect_data(healing: HealContext, child: int, gfid: Gfid, others: Collection[int]) -> None:
     afr = healing.afr
     copies = copies_of(afr.replicas.keys, await look(afr, healing.call, Loc(gfid)))
-    for other in sorted(copies.keys() & others) if child in copies else ():
+    if child not in copies:
+        return
+    for other in sorted(copies.keys() & others):
         if copies[child].record.pending[other][Kind.DATA] and not any(copies[other].record.incomplete):
             await blame_contents(afr, healing.call, gfid, other, [child], [Kind.DATA])
 
@@ -422,8 +424,7 @@ async def _protect_entries(healing: HealContext, child: int, directory: Gfid, ot
     entries = [each for each in await read_journal(healing.child(child), call, directory) if each.copy == tag]
     if not any(each.name for each in entries) or afr.below_a_unify:
         return False
-    top, path = [await _path_on(healing, other, each) for each in (archive, directory)]
-    if not top or not (path + b"/").startswith(top + b"/"):
+    if not (path := await _path_inside(healing, other, directory, archive)):
         return False
     moved = f"{healing.name(other)} moved it to {path.decode(errors='replace')}"
     remark = f"{moved}, so the changes made on {healing.name(child)} were applied there"
@@ -440,6 +441,12 @@ async def _protect_entries(healing: HealContext, child: int, directory: Gfid, ot
             update = healing.keys.blame([other], ()) | Update(entries=entries[start : start + LONG])
             await healing.store(update, [child], directory)
     return bool(gone)
+
+
+async def _path_inside(healing: HealContext, child: int, directory: Gfid, ancestor: Gfid) -> bytes:
+    """Return the path of a directory on one replica if it is at or below `ancestor` there, and `b""` otherwise."""
+    top, path = [await _path_on(healing, child, each) for each in (ancestor, directory)]
+    return path if top and (path + b"/").startswith(top + b"/") else b""
 
 
 async def _path_on(healing: HealContext, child: int, directory: Gfid) -> bytes:

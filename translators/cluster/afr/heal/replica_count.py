@@ -154,10 +154,9 @@ class NumberOfCopies:
         A file with several names gets the highest count that any of them requires.
         """
         found = dict[Gfid, Holding]()
-        async for gfid, name, names, arbiters in self._files():
-            wanted = self._afr.wanted_copies.of(name)
-            known = found.setdefault(gfid, Holding(arbiters, wanted, names))
-            known.wanted, known.names_left = max(known.wanted, wanted), known.names_left - 1
+        async for gfid, file in self._files():
+            known = found.setdefault(gfid, file)
+            known.wanted, known.names_left = max(known.wanted, file.wanted), known.names_left - 1
             if not known.names_left and self._fits(known):
                 del found[gfid]
         return found
@@ -165,14 +164,15 @@ class NumberOfCopies:
     def _fits(self, file: Holding) -> bool:
         return file.file_arbiters == frozenset(range(file.wanted, len(self._afr.children)))
 
-    async def _files(self) -> AsyncIterator[tuple[Gfid, bytes, int, frozenset[int]]]:
-        """Yield the gfid, name, link count and arbiters for each name of each file on the first online child."""
+    async def _files(self) -> AsyncIterator[tuple[Gfid, Holding]]:
+        """Yield each file on the first online child once per name, with the count that this name requires."""
         replicas = self._afr.replicas
         async for directory in walk([replicas.first_up()], replicas.own_call().with_xdata(replicas.keys.asked)):
             directory.entries = [entry for entry in directory.entries if not entry.name.startswith(HIDDEN)]
             for entry in directory.entries:
                 if (iatt := entry.iatt) is not None and iatt.is_file:
-                    yield iatt.gfid, entry.name, iatt.nlink, Changelog.read(replicas.keys, entry.xdata).file_arbiters
+                    arbiters = Changelog.read(replicas.keys, entry.xdata).file_arbiters
+                    yield iatt.gfid, Holding(arbiters, self._afr.wanted_copies.of(entry.name), iatt.nlink)
 
 
 async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:

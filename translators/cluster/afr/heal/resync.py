@@ -165,12 +165,21 @@ async def _flag_if_different(afr: ReplicaSet, gfid: Gfid) -> None:
         afr.replicas.index[outcome.child]: reply for outcome in outcomes if (reply := _reply_of(outcome)) is not None
     }
     copies = {child: Copy(reply.iatt, Changelog.read(afr.replicas.keys, reply.xdata)) for child, reply in found.items()}
+    if not copies:
+        return
+    different = await _differing_kinds(afr, gfid, found, copies)
+    marked = {kind for kind in different if any(any(about(copy.record.dirty, kind)) for copy in copies.values())}
+    await _mark_outcome_unknown(afr, _nodes(afr, copies), gfid, different - marked)
+
+
+async def _differing_kinds(
+    afr: ReplicaSet, gfid: Gfid, found: Mapping[int, LookedUp], copies: Mapping[int, Copy]
+) -> set[Kind]:
+    """Return the kinds of change in which the unblamed copies differ."""
 
     def good(kind: Kind) -> list[int]:
         return sorted(direction(copies, kind, afr.replicas.quorum.majority).sources)
 
-    if not copies:
-        return
     first = next(iter(copies.values())).iatt
     different: set[Kind] = set()
     if _differ([_attributes(afr, found[child]) for child in good(Kind.METADATA)]):
@@ -190,8 +199,7 @@ async def _flag_if_different(afr: ReplicaSet, gfid: Gfid) -> None:
             different.add(Kind.DATA)
     elif first.is_symlink and len(set(await targets(afr.replicas.own_call(), _nodes(afr, copies), gfid))) > 1:
         different.add(Kind.METADATA)
-    marked = {kind for kind in different if any(any(about(copy.record.dirty, kind)) for copy in copies.values())}
-    await _mark_outcome_unknown(afr, _nodes(afr, copies), gfid, different - marked)
+    return different
 
 
 def _nodes(afr: ReplicaSet, children: Iterable[int]) -> list[Translator]:
@@ -278,7 +286,9 @@ async def heal_nested_split_brain(healing: HealContext) -> None:
     if not healing.afr.afrs_below:
         return
     torn, good = await _find_nested_split_brains(healing)
-    for kind in [kind for kind in HEALED_FROM_ABOVE if torn.nodes[kind]] if good else ():
+    if not good:
+        return
+    for kind in [kind for kind in HEALED_FROM_ABOVE if torn.nodes[kind]]:
         async with healing.holding(kind):
             await healing.inspect()
             torn, good = await _find_nested_split_brains(healing)
@@ -311,18 +321,22 @@ async def _find_nested_split_brains(healing: HealContext) -> tuple[NestedSplitBr
         records[child] += [
             Changelog.read(afr.replicas.keys, each.value.xdata) for each in outcomes.values() if each.value is not None
         ]
-        for kind in kinds if copies else ():
-            if direction(node.suspects.as_if_blamed(copies, kind), kind, node.replicas.quorum.majority).split:
+        for kind in kinds:
+            if copies and _is_split(node, copies, kind):
                 torn.nodes[kind].setdefault(child, []).append(node)
     torn.records = [record for child in torn.children for record in records[child]]
-    good = _right(healing, torn, kinds)
+    good = _unblamed_children(healing, torn, kinds)
     for nodes in torn.nodes.values():
         for child in unsure & nodes.keys():
             del nodes[child]  # the child may turn out to be the good one
     return torn, good
 
 
-def _right(healing: HealContext, torn: NestedSplitBrain, kinds: Sequence[Kind]) -> frozenset[int]:
+def _is_split(afr: ReplicaSet, copies: Mapping[int, Copy], kind: Kind) -> bool:
+    return direction(afr.suspects.as_if_blamed(copies, kind), kind, afr.replicas.quorum.majority).split
+
+
+def _unblamed_children(healing: HealContext, torn: NestedSplitBrain, kinds: Sequence[Kind]) -> frozenset[int]:
     """Return the children that are blamed neither at this level nor by a replica below a torn child."""
     afr = healing.afr
     good = frozenset(healing.copies) - torn.children
@@ -336,7 +350,7 @@ async def _take_one_copy(node: ReplicaSet, gfid: Gfid, kind: Kind) -> None:
     healing = HealContext(node, gfid, node.replicas.own_call())
     async with healing.locked(kind):
         copies = healing.copies
-        if direction(node.suspects.as_if_blamed(copies, kind), kind, node.replicas.quorum.majority).split:
+        if _is_split(node, copies, kind):
             taken = min(node.suspects.prefer_trusted(copies))
             if kind is Kind.METADATA:
                 await keep_keys_from_above(healing, taken)

@@ -189,9 +189,8 @@ class Sweep:
         replica decide.
         """
         run = self.run
-        up = sorted(self.afr.replicas.up)
-        while (run.results.waiting or run.results.stuck) and len(up) == len(self.afr.children):
-            gfids = run.renames.unplaced
+        while (run.results.waiting or run.results.stuck) and self.afr.replicas.all_online:
+            up, gfids = sorted(self.afr.replicas.up), run.renames.unplaced
             if run.results.stuck:
                 gfids = await self._beside_conflicts(gfids)
                 if not gfids:
@@ -205,7 +204,6 @@ class Sweep:
                 return
             run.findings.suspicious |= ancestors
             await self._run_passes(ancestors | run.results.waiting)
-            up = sorted(self.afr.replicas.up)
 
     async def _beside_conflicts(self, gfids: set[Gfid]) -> set[Gfid]:
         """Return the `gfids` whose location is decided now, although split-brains are unresolved.
@@ -246,29 +244,26 @@ class Sweep:
 
     async def _run_passes(self, waiting: set[Gfid]) -> None:
         """Heal these objects and any found along the way. Retry the rest while a pass makes progress."""
-        run = self.run
-        cursor = (
-            ScrubCursor(self.afr, self.afr.replicas.own_call()) if run.request.thorough and len(waiting) > 1 else None
-        )
+        results, renames, edits = self.run.results, self.run.renames, self.run.findings.edits
+        is_resumable = self.run.request.thorough and len(waiting) > 1
+        cursor = ScrubCursor(self.afr, self.afr.replicas.own_call()) if is_resumable else None
         order = sorted(waiting) if cursor is None else await cursor.in_turn(waiting)
         for _ in range(PASSES_MAX):
             await self._pass_once(order, cursor)
-            again = run.results.unhealed.union(
-                *(run.results.compared_without.pop(child, ()) for child in self.afr.replicas.up)
-            )
-            order, counted = sorted(again), run.findings.edits.counting and bool(run.findings.edits.files)
-            run.findings.edits.counting = False
+            to_compare_again = [results.compared_without.pop(child, ()) for child in self.afr.replicas.up]
+            order = sorted(results.unhealed.union(*to_compare_again))
+            has_counted_edits, edits.counting = edits.counting and bool(edits.files), False
             if not order:
                 break
-            is_locked_out = run.results.met_other_healer and not run.results.progressed
+            is_locked_out = results.met_other_healer and not results.progressed
             if is_locked_out and (pause := next(self._pauses, None)) is not None:
                 if pause == LOGGED_PAUSE_SECONDS:
                     log.warning("%s: %s", self.afr.name, WAITS_FOR_ANOTHER_HEALER)
                 await self.afr.seams.clock.sleep(pause)
-            elif not (run.results.progressed or counted):
-                if run.renames.searches_places or not run.renames.with_two_places:
+            elif not (results.progressed or has_counted_edits):
+                if renames.searches_places or not renames.with_two_places:
                     break
-                run.renames.searches_places = True
+                renames.searches_places = True
         if cursor is not None:
             await cursor.ended()
 
