@@ -16,7 +16,7 @@ from volgraph.graph.admin import Diagnosable
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
 from volgraph.graph.status.text import moment
 
-from .heal.replica_count import NumberOfCopies
+from .heal.replica_count import ReplicaCounts
 from .journal import Support, journal_support
 from .membership import mode
 from .membership.clients import missing_clients, not_used_by_all
@@ -390,7 +390,7 @@ class AfrStatus(Diagnosable):
                 fact = f"replicas {self._names((child, full))} have different directory entries"
                 verify = Remedy.run("to compare all files and give each replica what it lacks", "scrub")
                 return [Problem("entries-differ", afr.name, fact, (verify,))]
-        if not await NumberOfCopies(afr).is_settled():
+        if not await ReplicaCounts(afr).is_settled():
             apply = Remedy.run("to create the missing copies and then remove the surplus ones", "heal")
             return [Problem("replica-counts", afr.name, "files may not have the configured number of copies", (apply,))]
         return []

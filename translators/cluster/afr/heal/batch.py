@@ -78,8 +78,8 @@ from ..reconcile.inode import may_hide_an_edit
 from ..replica_set import ReplicaSet
 from .compare import xattrs_to_share
 from .context import HealContext, HealedFile, lacking
-from .data import PROGRAM_BITS, wrote_all
-from .renames import name_it_lacks
+from .data import SETID_BITS, wrote_all
+from .renames import find_missing_name
 from .run import Run
 
 # --- selecting files --------------------------------------------------------------------------------------------------
@@ -195,7 +195,7 @@ def need_of_missing(healing: HealContext, sinks: frozenset[int]) -> HealNeed | N
     iatt, data = copies[source].iatt, healing.xattrs[source].get(CONTENT_KEY, b"")
     xattrs, _ = xattrs_to_share(healing.afr.replicas.keys, healing.xattrs[source], {})
     only_users = all(name.startswith("user.") for name in xattrs)
-    plain = iatt.is_file and iatt.nlink == 1 and not iatt.mode & PROGRAM_BITS and only_users
+    plain = iatt.is_file and iatt.nlink == 1 and not iatt.mode & SETID_BITS and only_users
     if not plain or len(data) != iatt.size or may_have_holes(iatt, data):
         return None
     attributes = NewAttributes(None, iatt.uid, iatt.gid, None, iatt.atime_ns, iatt.mtime_ns)
@@ -220,7 +220,7 @@ def _are_only_stale(healing: HealContext, sinks: frozenset[int]) -> bool:
     # A sink may be dirty from a change that it missed. The sources determine the outcome.
     if any(copies[sink].record.accuses if sink in sinks else any(copies[sink].record.dirty) for sink in copies):
         return False
-    return not any(copies[sink].iatt.mode & PROGRAM_BITS for sink in sinks)
+    return not any(copies[sink].iatt.mode & SETID_BITS for sink in sinks)
 
 
 def _is_special(healing: HealContext) -> bool:
@@ -285,7 +285,7 @@ def _blaming_sources(file: SmallFile) -> list[int]:
     return [child for child in file.need.sources if file.healing.copies[child].record.accuses]
 
 
-Ask = Callable[[SmallFile, Answers[Any]], object]
+SendStep = Callable[[SmallFile, Answers[Any]], object]
 """Sends the requests of one step for one file."""
 
 
@@ -295,7 +295,7 @@ def can_batch_heal(afr: ReplicaSet, run: Run) -> bool:
     They may not if a replica at any level is offline, suspect or shared with other clients, or during a scrub or the
     resolution of split-brains.
     """
-    return not (run.request.thorough or run.request.resolving) and all(map(_is_healthy, (afr, *afr.afrs_below)))
+    return not (run.request.is_scrub or run.request.resolving) and all(map(_is_healthy, (afr, *afr.afrs_below)))
 
 
 def _is_healthy(afr: ReplicaSet) -> bool:
@@ -336,12 +336,12 @@ class Batch:
     files: list[SmallFile] = field(init=False, factory=list)
     """The files that are locked."""
     call: Call = field(init=False)
-    _began: int = field(init=False)
+    _epoch: int = field(init=False)
     """The membership epoch at the start."""
 
     def __attrs_post_init__(self) -> None:
         self.call = attrs.evolve(self.afr.replicas.own_call(), attributes=False)
-        self._began = self.afr.replicas.epoch
+        self._epoch = self.afr.replicas.epoch
 
     # --- copying -----------------------------------------------------------------------------------------------------
 
@@ -373,7 +373,7 @@ class Batch:
     async def _each(
         self,
         files: Sequence[SmallFile],
-        ask: Ask,
+        send: SendStep,
         harmless: Collection[int] = (),
         answers: Answers[Any] | None = None,
     ) -> list[SmallFile]:
@@ -381,7 +381,7 @@ class Batch:
         answers = Answers() if answers is None else answers
         ends = list[int]()
         for file in files:
-            ask(file, answers)
+            send(file, answers)
             ends.append(len(answers.outcomes))
         outcomes, start = await self.afr.fencing.gather(answers, self.afr.replicas.up), 0
         for file, end in zip(files, ends, strict=True):
@@ -394,27 +394,27 @@ class Batch:
         return [self.afr.children[child] for child in sorted(children)]
 
     @property
-    def _questions(self) -> dict[str, int]:
+    def _inspection_xdata(self) -> dict[str, int]:
         """The xdata of the lookup that inspects a locked file."""
         return {"list-xattr": 1, **self.afr.replicas.keys.asked, **settling(Kind.DATA, Kind.METADATA)}
 
     async def _inspected(self, files: Sequence[SmallFile]) -> list[SmallFile]:
         """Inspect the files, and return the simple cases with their `need` set."""
-        asked = self._questions
+        asked = self._inspection_xdata
         asking = self.call.with_xdata(asked)
         asking_for_bytes = self.call.with_xdata({CONTENT_KEY: BYTES_MAX, **asked})
 
         inline = [features_of(node).inline_contents for node in self.afr.children]
 
-        def ask(file: SmallFile, to: Answers[Any]) -> None:
-            empty = self.run.findings.made.get(file.healing.gfid, ())
+        def send(file: SmallFile, to: Answers[Any]) -> None:
+            empty = self.run.findings.empty_files.get(file.healing.gfid, ())
             for child, node in enumerate(self.afr.children):
                 call = asking_for_bytes if inline[child] and child not in empty else asking
                 to.wind([node], Translator.lookup, call, file.healing.loc)
 
-        files = await self._each(files, ask)
+        files = await self._each(files, send)
         for file in files:
-            file.healing.know(dict(enumerate(file.answers)))
+            file.healing.update_copies(dict(enumerate(file.answers)))
         for child in (child for child, is_inline in enumerate(inline) if not is_inline):
             files = await self._read_on(child, files)
         if not can_batch_heal(self.afr, self.run):  # an inner afr replies even if it has just lost a replica
@@ -430,13 +430,13 @@ class Batch:
     async def _read_on(self, child: int, files: Sequence[SmallFile]) -> list[SmallFile]:
         """Fetch the contents with `readv`, since a lookup would bypass a cipher below this child."""
 
-        def ask(file: SmallFile, to: Answers[Any]) -> None:
+        def send(file: SmallFile, to: Answers[Any]) -> None:
             iatt = file.healing.found[child].iatt
             may_have_data = iatt.size or self.afr.afrs_below  # an inner split-brain may show its empty version
             if is_small_file(iatt) and may_have_data:
                 to.wind(self._nodes([child]), Translator.readv, self.call, Fd(iatt.gfid), iatt.size, 0)
 
-        files = await self._each(files, ask)
+        files = await self._each(files, send)
         for file in files:
             for answer in file.answers:
                 file.healing.xattrs[child][CONTENT_KEY] = bytes(answer.reply.data)
@@ -444,7 +444,7 @@ class Batch:
 
     async def _flag_partial_copies(self, files: Sequence[SmallFile]) -> list[SmallFile]:
         """Run step 2. No client has to wait for this sync."""
-        new = [file for file in files if file.healing.gfid in self.run.findings.made]
+        new = [file for file in files if file.healing.gfid in self.run.findings.empty_files]
         old = await self._skip_edited(await self._inspected([file for file in files if file not in new]))
         marked = await self._synced(await self._each(old, self._flag_partial), self._sinks_with_data)
         return await self._sync_partial_flags(new + marked)
@@ -457,41 +457,41 @@ class Batch:
         if not self.afr.ensure_durability:
             return files
         asking, answers = self.call.with_xdata({XATTR_BARRIER_KEY: 1}), Answers[Any]()
-        one = {child: file for file in files for child in self.run.findings.made.get(file.healing.gfid, ())}
+        one = {child: file for file in files for child in self.run.findings.empty_files.get(file.healing.gfid, ())}
         for child, file in one.items():
             answers.wind(self._nodes([child]), Translator.fsync, asking, file.fd, 0)
         outcomes = zip(one, await self.afr.fencing.gather(answers, self.afr.replicas.up), strict=True)
         failed = {child for child, each in outcomes if not each.ok and each.errno not in NEVER_SYNCED}
-        return [file for file in files if failed.isdisjoint(self.run.findings.made.get(file.healing.gfid, ()))]
+        return [file for file in files if failed.isdisjoint(self.run.findings.empty_files.get(file.healing.gfid, ()))]
 
     async def _skip_edited(self, files: Sequence[SmallFile]) -> list[SmallFile]:
         """Skip each file of which a copy that would be overwritten was edited or renamed out of band."""
 
-        def ask(file: SmallFile, to: Answers[Any]) -> None:
+        def send(file: SmallFile, to: Answers[Any]) -> None:
             if self._sinks_with_data(file):
                 asking = self.call.with_xdata({MISSED_KEY: page_of(file.healing.gfid)})
                 to.wind(self._nodes(file.need.sources), Translator.getxattr, asking, ROOT_LOC, MISSED_KEY)
 
-        return [file for file in await self._each(files, ask, NO_JOURNAL) if await self._is_as_recorded(file)]
+        return [file for file in await self._each(files, send, NO_JOURNAL) if await self._is_as_recorded(file)]
 
     def _sinks_with_data(self, file: SmallFile) -> list[int]:
         """Return the sinks that have data which would be overwritten."""
         return [child for child in file.need.to_write if file.healing.copies[child].iatt.size]
 
     async def _is_as_recorded(self, file: SmallFile) -> bool:
-        held = contents_pre_images(answer.value for answer in file.answers if answer.value is not None)
+        pre_images = contents_pre_images(answer.value for answer in file.answers if answer.value is not None)
         for child in self._sinks_with_data(file):
-            pre_image = held.get(self.afr.replicas.keys.tag(child), held.get(ALL_REPLICAS))
+            pre_image = pre_images.get(self.afr.replicas.keys.tag(child), pre_images.get(ALL_REPLICAS))
             if not await matches_journal(self.afr, child, file.healing.copies, pre_image):
                 return False
-        return await name_it_lacks(file.healing, min(file.need.sources), file.need.to_write) is None
+        return await find_missing_name(file.healing, min(file.need.sources), file.need.to_write) is None
 
     # --- steps for one file ------------------------------------------------------------------------------------------
 
     def _journal_heal_targets(self, file: SmallFile, to: Answers[Any]) -> None:
         """Journal the sinks as heal targets, even those that already have the data: their times are about to change."""
         gfid = file.healing.gfid
-        sinks = file.need.sinks - self.run.findings.made.get(gfid, set())
+        sinks = file.need.sinks - self.run.findings.empty_files.get(gfid, set())
         if sinks and file.need.data is not None:
             update = self.afr.replicas.keys.heal_targets(gfid, sorted(sinks))
             update.send(to, self._nodes(file.need.sources), self.call, file.healing.loc)
@@ -531,7 +531,7 @@ class Batch:
     async def clear_pending(self) -> list[HealedFile]:
         """Run steps 8 and 9, and return the healed files."""
         files = await self._synced(self.files, lambda file: file.need.sinks)
-        if self.afr.replicas.epoch != self._began:
+        if self.afr.replicas.epoch != self._epoch:
             return []  # membership changed: a child may have lost power, and with it the writes before the sync
         files = await self._each(files, partial(self._clear_counters, on_new=False))
         for file in files:
@@ -557,10 +557,10 @@ class Batch:
         """Sync each file on the children that `which` selects. Return the files for which that succeeded."""
         gathered = self.call.with_xdata({BATCH_FSYNC_KEY: 1})
 
-        def ask(file: SmallFile, to: Answers[Any]) -> None:
+        def send(file: SmallFile, to: Answers[Any]) -> None:
             to.wind(self._nodes(which(file)), Translator.fsync, gathered, file.fd, 0)
 
-        return await self._each(files, ask, NEVER_SYNCED) if self.afr.ensure_durability else files
+        return await self._each(files, send, NEVER_SYNCED) if self.afr.ensure_durability else files
 
     def _clear_counters(self, file: SmallFile, to: Answers[Any], on_new: bool) -> None:
         """Subtract the counters that were read, which concern only the sinks that are now healed.
@@ -581,12 +581,12 @@ class Batch:
         """Lock the files against other healers or against clients, without blocking. Busy files are skipped."""
         answers: Answers[Any] = Answers()
 
-        def ask(file: SmallFile, to: Answers[Any]) -> None:
+        def send(file: SmallFile, to: Answers[Any]) -> None:
             file.lock.take(to, self._nodes(file.locked_on), self.call, domain, wait=False)
             file.locked.add(domain)
 
         try:
-            return await self._each(files, ask, answers=answers)
+            return await self._each(files, send, answers=answers)
         finally:
             if not answers.complete:
                 self.afr.tasks.start(self._unlock_once_granted(files, domain, answers))
@@ -686,7 +686,7 @@ class MissingFiles(Batch):
         everywhere = frozenset(range(len(self.afr.children)))
         new = [self._file(each.gfid, everywhere - each.lacked_by) for each in missing]
         files = await self._locked(await self._locked(new, self.afr.healing_domain), self.afr.name)
-        files = await self._each(files, self._ask_for_all)
+        files = await self._each(files, self._send_lookups)
         files = list(filter(self._is_simple, files)) if can_batch_heal(self.afr, self.run) else []
         complete = await self._each(files, self._create)
         errors = {answer.errno for file in files for answer in file.answers if not answer.ok}
@@ -705,13 +705,13 @@ class MissingFiles(Batch):
         self.begun |= {gfid for gfid, _ in made}
         return {(self._missing[gfid].place.name, child) for gfid, child in made}
 
-    def _ask_for_all(self, file: SmallFile, to: Answers[Any]) -> None:
-        asking = self.call.with_xdata({CONTENT_KEY: BYTES_MAX, **self._questions})
+    def _send_lookups(self, file: SmallFile, to: Answers[Any]) -> None:
+        asking = self.call.with_xdata({CONTENT_KEY: BYTES_MAX, **self._inspection_xdata})
         to.wind(self._nodes(file.locked_on), Translator.lookup, asking, file.healing.loc)
 
     def _is_simple(self, file: SmallFile) -> bool:
         healing, sinks = file.healing, self._missing[file.healing.gfid].lacked_by
-        healing.know(dict(zip(sorted(file.locked_on), file.answers, strict=True)))
+        healing.update_copies(dict(zip(sorted(file.locked_on), file.answers, strict=True)))
         need = need_of_missing(healing, sinks)
         if need is None:
             return False
@@ -777,14 +777,14 @@ class DirectCopy:
     """The files that were created on any child, whether healed or not."""
     _sessions: list[CopySession] = field(init=False)
     _call: Call = field(init=False)
-    _began: int = field(init=False)
+    _epoch: int = field(init=False)
     """The membership epoch at the start."""
 
     def __attrs_post_init__(self) -> None:
         self._call = attrs.evolve(self.afr.replicas.own_call(), attributes=False)
         bricks = find_all(self.afr.children, DirectCopying).values()
         self._sessions = [*filter(None, (brick.copy_session(self._call, self.afr.healing_domain) for brick in bricks))]
-        self._began = self.afr.replicas.epoch
+        self._epoch = self.afr.replicas.epoch
 
     def _is_usable(self) -> bool:
         """Return whether every child has a valid session. The answer holds until the next await.
@@ -792,7 +792,7 @@ class DirectCopy:
         It is False once membership has changed: a child may have lost power, and with it what was written.
         """
         afr = self.afr
-        is_usual = afr.replicas.epoch == self._began and not afr.fencing.fenced and not afr.replicas.keys.arbiters
+        is_usual = afr.replicas.epoch == self._epoch and not afr.fencing.fenced and not afr.replicas.keys.arbiters
         return is_usual and sum(session.is_valid for session in self._sessions) == len(afr.children)
 
     # --- copying -----------------------------------------------------------------------------------------------------
@@ -839,7 +839,7 @@ class DirectCopy:
     def _stage(self, missing: MissingFile) -> CopiedFile | None:
         """Run step 1. Return None if the file is not a simple case."""
         gfid, sinks, keys, sessions = missing.gfid, missing.lacked_by, self.afr.replicas.keys, self._sessions
-        if gfid in self.run.findings.suspicious or any(session.is_locked(gfid) for session in sessions):
+        if gfid in self.run.findings.to_compare or any(session.is_locked(gfid) for session in sessions):
             return None
         sources, marks, first = frozenset(range(len(sessions))) - sinks, dict[int, Mapping[str, bytes]](), None
         for child in sorted(sources):
@@ -847,7 +847,7 @@ class DirectCopy:
             if stored is None or (blame := self._blame_of(stored, sinks)) is None:
                 return None
             marks[child], first = blame, first or stored
-        if first is None or first.iatt.mode & PROGRAM_BITS or may_have_holes(first.iatt, first.contents):
+        if first is None or first.iatt.mode & SETID_BITS or may_have_holes(first.iatt, first.contents):
             return None
         created = {keys.incomplete: COUNTERS.pack(*created_by_heal_flag(first.iatt))}
         xattrs = {key: value for key, value in first.xattrs.items() if key not in keys.asked} | created

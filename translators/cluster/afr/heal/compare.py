@@ -34,7 +34,7 @@ BLOCK_BYTES = 1 << 20
 PATH_MAX = 65536
 HOLE_BLOCKS_MAX = 1 << 16
 """The number of blocks of a hole that are added to a checksum in one step."""
-CANNOT = frozenset((errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL))
+HOLES_UNSUPPORTED = frozenset((errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL))
 """Errors that mean that the file system does not support holes."""
 
 
@@ -160,7 +160,7 @@ async def next_extent(healing: HealContext, child: int, offset: int) -> tuple[in
     except OSError as error:
         if error.errno == errno.ENXIO:
             return size, size
-        if error.errno not in CANNOT:
+        if error.errno not in HOLES_UNSUPPORTED:
             raise
         return offset, size
     return min(start, size), min(end, size)
@@ -357,7 +357,7 @@ def is_disk(healing: HealContext, child: int) -> bool:
 # another replica was removed has no counters for that replica.
 
 ENTRIES_PER_CALL = 200
-NOTES = ("trusted.afr.", "trusted.volgraph.disk", "trusted.volgraph.follow.", *UPPER_LAYER_XATTRS)
+TRANSLATOR_XATTRS = ("trusted.afr.", "trusted.volgraph.disk", "trusted.volgraph.follow.", *UPPER_LAYER_XATTRS)
 """Prefixes of translator xattrs. The ids of a unify or a follower above may predate a disk's mirroring."""
 
 
@@ -376,7 +376,7 @@ def has_all(keys: Keys, one: CopyAttributes, others: Iterable[CopyAttributes]) -
 
 def _lacks_only_translator_xattrs(keys: Keys, one: CopyAttributes, other: CopyAttributes) -> bool:
     have, left = xattrs_to_share(keys, one.xattrs, other.xattrs)
-    expected = {key: value for key, value in have.items() if key in left or not key.startswith(NOTES)}
+    expected = {key: value for key, value in have.items() if key in left or not key.startswith(TRANSLATOR_XATTRS)}
     same_object = device(one.iatt) == device(other.iatt) and not difference("", one.iatt, "", other.iatt)
     return same_object and left == expected
 

@@ -134,13 +134,13 @@ async def set_attributes(
 ) -> None:
     """Give a replica's object the owner, mode and times of `iatt`, and the xattrs `wanted` in place of `present`."""
     node, new = healing.child(child), attributes_to_copy(iatt, with_times)
-    await copy_attributes(node, healing.call, loc, new, wanted, present, setattr_call=healing.dated(iatt))
+    await copy_attributes(node, healing.call, loc, new, wanted, present, setattr_call=healing.call_with_ctime(iatt))
 
 
 async def save_entry_as_conflict(healing: HealContext, child: int, name: bytes) -> bytes:
     """Rename one replica's entry of the directory being healed to a conflict name, and return that name."""
-    beside = await _free_name(healing, child, Loc(parent=healing.gfid, name=name))
-    return await _renamed(healing, child, name, beside)
+    conflict_entry = await _free_name(healing, child, Loc(parent=healing.gfid, name=name))
+    return await _renamed(healing, child, name, conflict_entry)
 
 
 async def rename_to_free_name(healing: HealContext, child: int, name: bytes, wanted: bytes) -> bytes:
@@ -166,9 +166,9 @@ async def save_data_as_conflict(healing: HealContext, child: int) -> Gfid:
     parent, iatt = Loc(place.parent), healing.copies[child].iatt
     try:
         async with _copied(healing, child, parent, iatt, healing.afr.seams.new_gfid()) as unfinished:
-            beside = Loc(parent=place.parent, name=await _free_name(healing, child, place))
-            await _journal_missing_entry(healing, child, beside)
-            await healing.child(child).rename(healing.call, unfinished, beside)
+            conflict_entry = Loc(parent=place.parent, name=await _free_name(healing, child, place))
+            await _journal_missing_entry(healing, child, conflict_entry)
+            await healing.child(child).rename(healing.call, unfinished, conflict_entry)
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
@@ -189,9 +189,9 @@ async def replace_symlink(healing: HealContext, child: int, target: bytes, disca
     node, call = healing.child(child), healing.call
     if not discard:
         old = (await node.readlink(call, healing.loc, PATH_MAX)).target
-        beside = Loc(parent=place.parent, name=await _free_name(healing, child, place))
-        await _journal_missing_entry(healing, child, beside)
-        await node.symlink(call.with_xdata({"gfid-req": healing.afr.seams.new_gfid()}), old, beside, 0)
+        conflict_entry = Loc(parent=place.parent, name=await _free_name(healing, child, place))
+        await _journal_missing_entry(healing, child, conflict_entry)
+        await node.symlink(call.with_xdata({"gfid-req": healing.afr.seams.new_gfid()}), old, conflict_entry, 0)
     await node.unlink(call, place)
     await node.symlink(call.with_xdata({"gfid-req": healing.gfid}), target, place, 0)
     return place.parent

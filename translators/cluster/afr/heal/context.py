@@ -158,13 +158,13 @@ class HealContext:
     """
     blamed: set[int] = field(init=False, factory=set)
     """The children that were blamed for anything, in any inspection so far."""
-    right: frozenset[int] = field(init=False, default=frozenset())
+    winners: frozenset[int] = field(init=False, default=frozenset())
     """The copies that the policy has chosen in a split-brain."""
     without_version: frozenset[int] = field(init=False, default=frozenset())
     """The copies that are not candidates in a split-brain, because they hold no version of their own."""
-    because: str = field(init=False, default="")
+    cause: str = field(init=False, default="")
     """A message that explains how the copies came to differ, if that is known."""
-    followed: bool = field(init=False, default=False)
+    propagates_edit: bool = field(init=False, default=False)
     """True if an out-of-band edit is being propagated to the other copies."""
     removed: list[NameChange] = field(init=False, factory=list)
     """The entries removed in and below this directory, except those that another object replaces."""
@@ -221,8 +221,8 @@ class HealContext:
         If no version is on a quorum of replicas, an offline child was involved in a change. Then only the operator may
         choose, since the configured policy would pick an old version for all readers.
         """
-        if self.away and not self.resolving and not any(map(self.afr.replicas.quorum.met, groups)):
-            raise Undecided(f"the current version may be on {self.names(self.away)}, which is offline")
+        if self.nonmembers and not self.resolving and not any(map(self.afr.replicas.quorum.met, groups)):
+            raise Undecided(f"the current version may be on {self.names(self.nonmembers)}, which is offline")
         names = [child.name for child in self.afr.children]
         return self.policy.choose(versions, groups, names, self.afr.seams.clock.time_ns())
 
@@ -249,12 +249,12 @@ class HealContext:
 
     def request_comparison(self, gfid: Gfid) -> None:
         """Have the copies of an object compared when it is healed, even without changelog counters."""
-        self.run.findings.suspicious.add(gfid)
+        self.run.findings.to_compare.add(gfid)
 
     @property
     def compares(self) -> bool:
         """Whether the copies are compared even without changelog counters."""
-        return self.run.request.thorough or self.gfid in self.run.findings.suspicious
+        return self.run.request.is_scrub or self.gfid in self.run.findings.to_compare
 
     def child(self, number: int) -> Translator:
         """Return a child. Raises ENOTCONN if it is fenced, since nothing may be sent to it then."""
@@ -266,7 +266,7 @@ class HealContext:
         return name_in_report(self.afr, number)
 
     @property
-    def away(self) -> list[int]:
+    def nonmembers(self) -> list[int]:
         """The children that do not participate."""
         return [number for number in range(len(self.afr.children)) if number not in self.members]
 
@@ -296,7 +296,7 @@ class HealContext:
                 raise on_replicas(HealDeferred(f"{self.name(number)}: {why}"), [(self.name(number), outcome.errno)])
         if self.some_copies and self._locked_on is not None:
             outcomes = {number: outcome for number, outcome in outcomes.items() if number in self._locked_on}
-        self.know(outcomes)
+        self.update_copies(outcomes)
         if self.some_copies:
             self.members = sorted(self.found)
 
@@ -305,9 +305,11 @@ class HealContext:
         if self._locked_on is not None and self._locked_on != self.afr.replicas.up - self.damaged:
             changed = self._locked_on ^ (self.afr.replicas.up - self.damaged)
             raise MembershipChanged(f"{self.names(sorted(changed))} went online or offline during the heal")
-        if self.away and not self.afr.may_heal:
-            kept_out = any(self.afr.replicas.name_of(child) in self.afr.kept_out for child in self.away)
-            raise HealDeferred(f"{self.names(self.away)} must {'be admitted' if kept_out else 'be online'} first")
+        if self.nonmembers and not self.afr.may_heal:
+            is_quarantined = any(self.afr.replicas.name_of(child) in self.afr.kept_out for child in self.nonmembers)
+            raise HealDeferred(
+                f"{self.names(self.nonmembers)} must {'be admitted' if is_quarantined else 'be online'} first"
+            )
         self._require_all_copies_below()
 
     async def refresh(self) -> None:
@@ -336,7 +338,7 @@ class HealContext:
         for child in self.damaged:
             del outcomes[child]
         self.members = sorted(set(self.members) - self.damaged)
-        self.know(outcomes)
+        self.update_copies(outcomes)
         quorum = self.afr.replicas.quorum
         if self.found and not (quorum.overlaps and quorum.met(self.members)):
             raise self.damage()
@@ -349,14 +351,14 @@ class HealContext:
         names = ", ".join(name.decode(errors="replace") for name in sorted(self.damaged_names)[:NAMES_IN_MESSAGE])
         return Damaged(f"{DAMAGED_ON} {self.names(sorted(copies))}: {names}", copies)
 
-    def know(self, outcomes: dict[int, Outcome[LookedUp]]) -> None:
+    def update_copies(self, outcomes: dict[int, Outcome[LookedUp]]) -> None:
         """Update the known copies from the children's lookup replies."""
         self.found = copies_of(self.afr.replicas.keys, outcomes)
         self.xattrs = {child: dict(outcomes[child].reply.xdata or {}) for child in self.found}
         self.blamed |= lacking(self.found)
-        self.turn_to(self.kind)
+        self.select_kind(self.kind)
 
-    def turn_to(self, kind: Kind | None) -> None:
+    def select_kind(self, kind: Kind | None) -> None:
         """Select the kind of change to heal. A data heal excludes arbiters, but their blame still counts."""
         self.kind, self.copies = kind, self.found
         if kind is Kind.DATA and self.file_arbiters:
@@ -413,7 +415,7 @@ class HealContext:
             for counters in (copy.record.dirty, *(copy.record.pending[child] for child in self.members))
         )
 
-    def directed(self, kind: Kind) -> Direction:
+    def direction(self, kind: Kind) -> Direction:
         """Return the sources and sinks for this kind of change. Suspect replicas count as blamed."""
         judged = direction(self.afr.suspects.as_if_blamed(self.found, kind), kind, self.afr.replicas.quorum.majority)
         if kind is Kind.DATA and self.file_arbiters:
@@ -507,22 +509,22 @@ class HealContext:
         """
         good = frozenset(good) | (self.found.keys() - self.copies.keys())  # clear the counters on arbiters too
         records = {witness: self.found[witness].record for witness in sorted(good)}
-        filled = self.afr.suspects.rebuilding
-        behind = (self.found.keys() - good - filled) | self._stale_nonmembers(kind, records.values())
-        keys, missed = self.keys, await self._journal_entries_for(behind, kind)
+        rebuilding = self.afr.suspects.rebuilding
+        stale = (self.found.keys() - good - rebuilding) | self._stale_nonmembers(kind, records.values())
+        keys, missed = self.keys, await self._journal_entries_for(stale, kind)
         healed = {other for other in good for record in records.values() if record.pending[other][kind]}
-        healed |= filled & set(good)
+        healed |= rebuilding & set(good)
         if kind is not Kind.DATA:
             await self._sync(healed)
         if kind is Kind.ENTRY and len(await self.journal()) > LONG:
             await forget(self.afr, self.call, self.gfid, healed, records)
         for witness, record in records.items():
             counters = self._counters_to_clear(record, kind, good)
-            unblamed = [other for other in sorted(behind) if not record.pending[other][kind]]
+            unblamed = [other for other in sorted(stale) if not record.pending[other][kind]]
             await self.store(clear(counters) | keys.blame(unblamed, [kind]) | missed, [witness])
         if kind is Kind.DATA:
             await self._clear_pending_on_unhealed(good)
-        if kind is Kind.ENTRY and not behind and await self.journal():
+        if kind is Kind.ENTRY and not stale and await self.journal():
             for witness in records:
                 await delete_entry_index(self.afr.children[witness], self.call, self.gfid)
         await self._sync(
@@ -561,7 +563,7 @@ class HealContext:
             child: clear({key: about(dirty, kind) for key, dirty in copy.record.dirty_counters(self.keys).items()})
             for child, copy in sorted(self.copies.items())
         }
-        if self.away or self.afr.replicas.left_out or not any(updates.values()):
+        if self.nonmembers or self.afr.replicas.left_out or not any(updates.values()):
             return
         await self._sync(self.copies.keys())
         for child, update in updates.items():
@@ -574,10 +576,10 @@ class HealContext:
         Normally these are the blamed ones. All are stale if a split-brain was resolved or a change was in doubt,
         because the participants have just agreed on a result that the others do not know.
         """
-        just_decided = bool(self.right) or any(any(about(record.dirty, kind)) for record in records)
+        just_decided = bool(self.winners) or any(any(about(record.dirty, kind)) for record in records)
         return {
             child
-            for child in (*self.away, *self.afr.replicas.left_out)
+            for child in (*self.nonmembers, *self.afr.replicas.left_out)
             if just_decided or any(record.pending[child][kind] for record in records)
         }
 
@@ -589,11 +591,11 @@ class HealContext:
 
     async def _journal_entries_for(self, stale: set[int], kind: Kind) -> Update:
         """Return the update that journals what the `stale` replicas have missed."""
-        journal = await self._held_by(stale - self.found.keys(), kind) if stale else {}
+        journal = await self._journal_with_sources(stale - self.found.keys(), kind) if stale else {}
         return self.keys.journal_entries(journal, stale)
 
-    async def _held_by(self, away: Collection[int], kind: Kind) -> Journal:
-        """Return `journal`, with further possible pre-images for the replicas in `away`.
+    async def _journal_with_sources(self, offline: Collection[int], kind: Kind) -> Journal:
+        """Return `journal`, with further possible pre-images for the replicas in `offline`.
 
         Such a replica may also hold the same contents as a source that does not blame it: its accuser may have been
         offline while it was healed.
@@ -601,21 +603,21 @@ class HealContext:
         missed = await self.journal()
         if CONTENTS not in missed or kind is Kind.ENTRY:
             return missed
-        contents, sources = dict(missed[CONTENTS]), self.directed(kind).sources
-        for child in contents.keys() & away:
+        contents, sources = dict(missed[CONTENTS]), self.direction(kind).sources
+        for child in contents.keys() & offline:
             for source in sorted(sources):
                 if not any(self.found[source].record.pending[child]) and self.found[source].iatt.is_file:
                     contents[child] = PreImage.of(self.found[source].iatt).joined(contents[child])
                     break
         return {**missed, CONTENTS: contents}
 
-    async def record_preimage(self, pre_image: PreImage) -> None:
+    async def record_pre_image(self, pre_image: PreImage) -> None:
         """Use `pre_image` as the pre-image of the file for non-participating replicas that have none.
 
         They have missed the decision just made, and `clear_pending` journals that.
         """
         missed = await self.journal()
-        for child in (*self.away, *self.afr.replicas.left_out):
+        for child in (*self.nonmembers, *self.afr.replicas.left_out):
             missed.setdefault(CONTENTS, {}).setdefault(child, pre_image)
 
     async def _sync(self, children: Collection[int]) -> None:
@@ -671,7 +673,7 @@ class HealContext:
 
         The times of another would undo an acknowledged `utime` on every replica.
         """
-        stale = self.directed(Kind.METADATA).sinks
+        stale = self.direction(Kind.METADATA).sinks
         return min(equal, key=lambda child: child in stale)
 
     async def restore_times(self, source: int, sinks: Iterable[int]) -> set[int]:
@@ -681,9 +683,9 @@ class HealContext:
         """
         iatt = self.copies[source].iatt
         times = NewAttributes(atime_ns=iatt.atime_ns, mtime_ns=iatt.mtime_ns)
-        return await self.done_on(sinks, Translator.setattr, self.dated(iatt), self.loc, times)
+        return await self.done_on(sinks, Translator.setattr, self.call_with_ctime(iatt), self.loc, times)
 
-    def dated(self, iatt: Iatt) -> Call:
+    def call_with_ctime(self, iatt: Iatt) -> Call:
         """Return the call for setting a copy's times, stamped with the ctime of `iatt` for GlusterFS bricks."""
         return stamped(self.call, iatt.ctime_ns, 0)
 
@@ -714,7 +716,7 @@ class HealContext:
             lock = InodeLock.for_data(self.loc)
         elif kind is Kind.METADATA:
             lock = InodeLock.for_metadata(self.loc)
-        self.turn_to(kind)
+        self.select_kind(kind)
         async with AsyncExitStack() as locks:
             if kind is not Kind.METADATA:
                 locks.enter_context(self.afr.transactions.released((self.gfid,)))

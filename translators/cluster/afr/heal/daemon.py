@@ -71,24 +71,30 @@ class HealDaemon(HealService):
     # --- starting sweeps ---------------------------------------------------------------------------------------------
 
     async def heal(self, gfid: Gfid | None, full: bool, *, pace: Throttle | None = None) -> HealReport:
-        return await self._heal_in_turn(RunRequest(gfid, thorough=full, pace=pace or Throttle()))
+        return await self._heal_in_turn(RunRequest(gfid, is_scrub=full, pace=pace or Throttle()))
 
     async def _heal_in_background(self, listed: float) -> HealReport:
         full = bool(self.afr.suspects.children)
-        return await self._heal_in_turn(RunRequest(thorough=full, listed=listed, may_exit_soon=self._may_exit_soon))
+        return await self._heal_in_turn(RunRequest(is_scrub=full, listed=listed, may_exit_soon=self._may_exit_soon))
 
     async def heal_on_request(
-        self, gfid: Gfid | None, full: bool, policy: Policy | None, name: bytes, told: OnHealed, pace: Throttle | None
+        self,
+        gfid: Gfid | None,
+        full: bool,
+        policy: Policy | None,
+        name: bytes,
+        on_healed: OnHealed,
+        pace: Throttle | None,
     ) -> HealReport:
-        plain = RunRequest(gfid, on_healed=told, pace=pace or Throttle())
-        request = attrs.evolve(plain, name=name, thorough=full, resolution=policy)
+        plain = RunRequest(gfid, on_healed=on_healed, pace=pace or Throttle())
+        request = attrs.evolve(plain, name=name, is_scrub=full, resolution=policy)
         report = await self._heal_in_turn(attrs.evolve(request, is_requested=True))
         if gfid is None and report.failed and await drop_unwanted_copies(self.afr, report.failed, full):
             healed, report = report.healed, await self._heal_in_turn(request)
             report.healed[:0] = healed
         if gfid is None and report.clean:
             with self.faults.as_errors("the replica counts"):
-                await apply_replica_counts(self.afr, report, full, told, partial(self._heal_in_turn, plain))
+                await apply_replica_counts(self.afr, report, full, on_healed, partial(self._heal_in_turn, plain))
         return report
 
     async def finish_interrupted(self) -> None:
@@ -126,7 +132,7 @@ class HealDaemon(HealService):
 
     async def _heal_everything(self, request: RunRequest) -> HealReport:
         being_filled, behind = self.afr.resync_markers.under_way(), self.afr.outdated.being_healed()
-        sweep, full = self._new_sweep(request), request.thorough
+        sweep, full = self._new_sweep(request), request.is_scrub
         results = sweep.run.results
         self.heal_progress = results.heal_progress = HealProgress(self.afr.seams.clock, request.pace)
         try:

@@ -61,7 +61,7 @@ from ..replica_set import ReplicaSet
 from ..report import NOWHERE_WHOLE, on_replicas
 from .compare import (
     BLOCK_BYTES,
-    CANNOT,
+    HOLES_UNSUPPORTED,
     compare_bytes,
     copies_equal_to,
     copy_journal_from_above,
@@ -152,7 +152,7 @@ DIFFERING_BLOCKS_MAX, UNCOMPARED_MAX = 4, 64
 """After more than `DIFFERING_BLOCKS_MAX` differing blocks in a row, send up to `UNCOMPARED_MAX` uncompared."""
 SLOW_BYTES = 16 << 20
 """Assumed disk throughput in bytes per second, until the real one has been measured."""
-PROGRAM_BITS = stat.S_ISUID | stat.S_ISGID
+SETID_BITS = stat.S_ISUID | stat.S_ISGID
 
 
 async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool:
@@ -160,7 +160,7 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
 
     The sources are chosen as follows:
 
-    1. Every copy is blamed: see `_decided`.
+    1. Every copy is blamed: see `_resolve_split_brain`.
     2. Some copies are not blamed, and no change is in doubt: those copies.
     3. Some copies are not blamed, but a change is in doubt: the one among them that `best_file` chooses, and any that
        equal it. If none does, one is overwritten only after the others, so that two copies are complete at all times.
@@ -173,17 +173,19 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     if not healing.marked(Kind.DATA):
         return False
     await detect_restored_counters(healing)
-    judged = healing.directed(Kind.DATA)
+    judged = healing.direction(Kind.DATA)
     may_choose = healing.resolving and healing.copies
-    if judged.split and healing.file_arbiters and healing.away and not may_choose:
-        raise HealDeferred(f"{healing.names(healing.away)} must be online first: no online replica has all the data")
+    if judged.split and healing.file_arbiters and healing.nonmembers and not may_choose:
+        raise HealDeferred(
+            f"{healing.names(healing.nonmembers)} must be online first: no online replica has all the data"
+        )
     require_time(healing, judged)
-    direction = await _decided(healing, found) if judged.split else judged
+    direction = await _resolve_split_brain(healing, found) if judged.split else judged
     torn = await _torn_sources(healing, direction.sources)
     sources, sinks = set(direction.sources - torn), set(direction.sinks | torn)
     source = min(sources)
-    unkept = () if judged.split else direction.sinks  # `_decided` has already dealt with the losers
-    await require_same_name(healing, source, unkept, found)
+    unchecked = () if judged.split else direction.sinks  # `_resolve_split_brain` has already dealt with the losers
+    await require_same_name(healing, source, unchecked, found)
     edited, postponed = list[int](), set[int]()
     if healing.in_doubt(Kind.DATA, sources):
         source = best_file(healing.copies, sources)
@@ -194,7 +196,7 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
         sources, sinks = sources - differing, sinks | differing
         if len(sources) == 1 and len(differing) > 1:
             postponed = {max(differing)}
-    behind_and_edited, equal = await _check_edited_sinks(healing, source, unkept)
+    behind_and_edited, equal = await _check_edited_sinks(healing, source, unchecked)
     edited += behind_and_edited
     await _save_edits(healing, edited, found)
     sinks -= equal
@@ -206,15 +208,15 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     await healing.journal_heal_targets(healing.gfid, sources, sinks)
     await healing.blame(Kind.DATA, sources, sinks, {CONTENTS: ours(healing.gfid)})
     settled = not judged.split and not healing.in_doubt(Kind.DATA, sources)
-    rewriting = DataCopier(healing, source, sinks - postponed, settled)
-    await rewriting.run()
-    await rewriting.rewrite_corrupt()
-    await healing.clear_pending(Kind.DATA, sources | rewriting.sinks)
+    copier = DataCopier(healing, source, sinks - postponed, settled)
+    await copier.run()
+    await copier.rewrite_corrupt()
+    await healing.clear_pending(Kind.DATA, sources | copier.sinks)
     healing.seconds_left = math.inf
     if postponed:
         await healing.reload()
         return await heal_data(healing, found)
-    _raise_for_unhealed(healing, rewriting.errors)
+    _raise_for_unhealed(healing, copier.errors)
     return True
 
 
@@ -250,7 +252,7 @@ async def _torn_sources(healing: HealContext, sources: frozenset[int]) -> frozen
     return torn
 
 
-async def _decided(healing: HealContext, found: Callable[[Gfid], None]) -> Direction:
+async def _resolve_split_brain(healing: HealContext, found: Callable[[Gfid], None]) -> Direction:
     """Choose the sources of a file of which every copy is blamed.
 
     1. All copies are identical: all of them, unless an arbiter knows of later writes.
@@ -271,18 +273,18 @@ async def _decided(healing: HealContext, found: Callable[[Gfid], None]) -> Direc
         return Direction(edited, frozenset(files) - edited)
     else:
         alone = f", {healing.names(compared.alone)} alone" if compared.alone else ""
-        why = healing.because or f"the versions differ{alone}"
-    if not (nowhere_whole or healing.away):  # otherwise a returning replica may resolve the split-brain
+        why = healing.cause or f"the versions differ{alone}"
+    if not (nowhere_whole or healing.nonmembers):  # otherwise a returning replica may resolve the split-brain
         healing.afr.files.in_conflict(healing.gfid)
-    right = choose(healing, compared.groups, why)
-    losers = await _losers_to_save(healing, [group for group in compared.groups if group != right], why)
+    winners = choose(healing, compared.groups, why)
+    losers = await _losers_to_save(healing, [group for group in compared.groups if group != winners], why)
     if not nowhere_whole:
-        healing.afr.files.decided(healing.gfid, right)
+        healing.afr.files.decided(healing.gfid, winners)
     for child in losers:
         found(await save_data_as_conflict(healing, child))
-    others = frozenset(files) - right
-    await healing.record_preimage(PreImage.of(files[min(others or right)]))
-    return Direction(right, others | healing.without_version)
+    others = frozenset(files) - winners
+    await healing.record_pre_image(PreImage.of(files[min(others or winners)]))
+    return Direction(winners, others | healing.without_version)
 
 
 async def _losers_to_save(healing: HealContext, groups: Collection[frozenset[int]], why: str) -> list[int]:
@@ -302,10 +304,9 @@ async def _select_versions(healing: HealContext) -> bool:
     the newest.
     """
     incomplete = frozenset(child for child, copy in healing.copies.items() if any(copy.record.incomplete))
-    if incomplete and healing.away and not healing.resolving:
-        raise HealDeferred(
-            f"{healing.names(healing.away)} must be online first: the copy on {healing.names(incomplete)} is partial"
-        )
+    if incomplete and healing.nonmembers and not healing.resolving:
+        offline, partial_copies = healing.names(healing.nonmembers), healing.names(incomplete)
+        raise HealDeferred(f"{offline} must be online first: the copy on {partial_copies} is partial")
     resyncing = await _awaiting_resync(healing)
     whole = (healing.copies.keys() - incomplete - resyncing) or frozenset(filter(healing.has_version, resyncing))
     versions = whole or {child for child, copy in healing.copies.items() if copy.iatt.size}
@@ -393,7 +394,7 @@ async def _is_later_edit(healing: HealContext, child: int) -> bool:
 
 async def keep_edits(healing: HealContext, found: Callable[[Gfid], None]) -> None:
     """Save out-of-band edits of stale copies as conflict copies. The heal itself may follow later."""
-    direction = healing.directed(Kind.DATA)
+    direction = healing.direction(Kind.DATA)
     if not direction.split and direction.sinks:
         edited, _ = await _check_edited_sinks(healing, min(direction.sources), direction.sinks)
         for child in edited:
@@ -453,15 +454,15 @@ class DataCopier:
     errors: dict[int, OSError] = field(init=False, factory=dict)
     """The error of each sink that was dropped."""
     fd: Fd = field(init=False)
-    _had: Mapping[int, Iatt] = field(init=False)
+    _old_iatts: Mapping[int, Iatt] = field(init=False)
     """The attributes of each copy before the first write."""
     _capabilities: Mapping[int, Any] = field(init=False)
     """The file capabilities of each copy before the first write."""
     _locked_until: float = field(init=False)
     """When the lock is next released for waiting clients."""
-    _far: frozenset[int] = field(init=False)
+    _remote_sinks: frozenset[int] = field(init=False)
     """The remote sinks. On a local disk, comparing a block takes as long as writing it."""
-    _unlike: int = field(init=False, default=0)
+    _differing_blocks: int = field(init=False, default=0)
     """The number of consecutive blocks that were found to differ."""
     _uncompared_left: int = field(init=False, default=0)
     """The number of upcoming blocks to send without comparing them."""
@@ -469,10 +470,10 @@ class DataCopier:
 
     def __attrs_post_init__(self) -> None:
         self.sinks, self.fd = set(self.sinks), Fd(self.healing.gfid, os.O_RDWR)
-        self._had = {child: copy.iatt for child, copy in self.healing.copies.items()}
+        self._old_iatts = {child: copy.iatt for child, copy in self.healing.copies.items()}
         self._capabilities = {child: xattrs.get(CAPABILITY) for child, xattrs in self.healing.xattrs.items()}
         nodes = {child: children_first(self.healing.afr.children[child]) for child in self.sinks}
-        self._far = frozenset(child for child in self.sinks if any(node.remote for node in nodes[child]))
+        self._remote_sinks = frozenset(child for child in self.sinks if any(node.remote for node in nodes[child]))
         self._locked_until = self._now() + LOCKED_SECONDS
 
     def _now(self) -> float:
@@ -489,7 +490,7 @@ class DataCopier:
         overwrites = any(map(self.healing.has_version, self.sinks))
         if overwrites:
             self.healing.seconds_left = self._size / SLOW_BYTES
-        if self._size and any(self._had[sink].size for sink in self.sinks):
+        if self._size and any(self._old_iatts[sink].size for sink in self.sinks):
             # Check that the source is readable before the sinks lose their contents.
             await self._read(1, 0)
         await self._flag_partial()
@@ -537,10 +538,10 @@ class DataCopier:
             try:
                 await self.healing.begin_to_write(sink, (self.source,))
             except OSError as error:
-                self._leave(sink, error)
+                self._drop_sink(sink, error)
         if not self.healing.afr.ensure_durability:
             return
-        if not any(self._had[sink].size for sink in self.sinks):
+        if not any(self._old_iatts[sink].size for sink in self.sinks):
             await self._sync({XATTR_BARRIER_KEY: 1})
         elif self.allows_changes:
             await self._yield_lock(self._sync)
@@ -562,12 +563,12 @@ class DataCopier:
             asked = self._now()
         waited = self._now() - asked
         await healing.refresh()
-        judged = healing.directed(Kind.DATA)
+        judged = healing.direction(Kind.DATA)
         if self.source not in judged.sources or healing.in_doubt(Kind.DATA, judged.sources):
             raise HealDeferred("the source missed a change during the heal")
         # Keep the counters that were read first. Only those are cleared, so whatever a sink missed since stays pending.
         healing.found = {child: Copy(copy.iatt, before[child].record) for child, copy in healing.found.items()}
-        healing.turn_to(Kind.DATA)
+        healing.select_kind(Kind.DATA)
         self._locked_until = self._now() + max(LOCKED_SECONDS, waited)  # the heal gets at least half of the time
 
     async def _copy(self, offset: int, end: int) -> int:
@@ -622,7 +623,7 @@ class DataCopier:
         In a file that differs everywhere, fewer and fewer blocks are compared, since comparing takes as long as
         sending.
         """
-        holding = self._holding(offset) & self._far
+        holding = self._holding(offset) & self._remote_sinks
         if self._size <= BLOCK_BYTES or not holding:
             return set(self.sinks)
         if self._uncompared_left:
@@ -636,8 +637,10 @@ class DataCopier:
         except OSError:  # the write will show which replica is failing
             return set(self.sinks)
         alike = next(group for group in groups if self.source in group)
-        self._unlike = 0 if holding <= alike else self._unlike + 1
-        self._uncompared_left = min(self._unlike - 1, UNCOMPARED_MAX) if self._unlike > DIFFERING_BLOCKS_MAX else 0
+        self._differing_blocks = 0 if holding <= alike else self._differing_blocks + 1
+        self._uncompared_left = (
+            min(self._differing_blocks - 1, UNCOMPARED_MAX) if self._differing_blocks > DIFFERING_BLOCKS_MAX else 0
+        )
         return self.sinks - alike
 
     async def _clear(self, start: int, end: int) -> None:
@@ -648,8 +651,8 @@ class DataCopier:
         outcomes = await self.healing.on_each(
             holding, Translator.discard, self.healing.call, self.fd, start, end - start
         )
-        unable = {child for child, outcome in outcomes.items() if outcome.errno in CANNOT}
-        self._note({child: outcome for child, outcome in outcomes.items() if child not in unable})
+        unable = {child for child, outcome in outcomes.items() if outcome.errno in HOLES_UNSUPPORTED}
+        self._drop_failed({child: outcome for child, outcome in outcomes.items() if child not in unable})
         while start < end and (unable := unable & self._holding(start)):
             await checkpoint()
             zeros = bytes(min(BLOCK_BYTES, end - start))
@@ -661,7 +664,7 @@ class DataCopier:
 
         The others have a hole there, or data that clients have written since, so they need no zeros.
         """
-        return {child for child in self.sinks if self._had[child].size > offset}
+        return {child for child in self.sinks if self._old_iatts[child].size > offset}
 
     async def _write(self, children: Collection[int], data: Buffer, offset: int) -> None:
         """Write all of `data`, retrying the remainder after a short write.
@@ -679,7 +682,7 @@ class DataCopier:
                 if 0 < outcome.value.count < len(rest):
                     writes.append(([child], done + outcome.value.count))
                 else:
-                    self._leave(child, fail(errno.EIO, f"{outcome.value.count} of {len(rest)} bytes written"))
+                    self._drop_sink(child, fail(errno.EIO, f"{outcome.value.count} of {len(rest)} bytes written"))
 
     async def _restore_attributes(self, child: int) -> None:
         """Restore what writing has stripped from a sink: file capabilities, setuid and setgid.
@@ -688,11 +691,11 @@ class DataCopier:
         times are set to those of the source, since a heal must not look like a modification.
         """
         healing = self.healing
-        wanted, had = healing.copies[self.source].iatt, self._had[child]
+        wanted, old = healing.copies[self.source].iatt, self._old_iatts[child]
         new = NewAttributes(atime_ns=wanted.atime_ns, mtime_ns=wanted.mtime_ns)
-        if had.mode & PROGRAM_BITS:
-            new.mode = had.mode & 0o7777 & (wanted.mode | ~PROGRAM_BITS)
-        await self._on_each([child], Translator.setattr, healing.dated(wanted), healing.loc, new)
+        if old.mode & SETID_BITS:
+            new.mode = old.mode & 0o7777 & (wanted.mode | ~SETID_BITS)
+        await self._on_each([child], Translator.setattr, healing.call_with_ctime(wanted), healing.loc, new)
         capability = self._capabilities[child]
         if child in self.sinks and capability and capability == healing.xattrs[self.source].get(CAPABILITY):
             await self._on_each([child], Translator.setxattr, healing.call, healing.loc, {CAPABILITY: capability})
@@ -701,15 +704,15 @@ class DataCopier:
         self, children: Collection[int], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs
     ) -> dict[int, Outcome[R]]:
         outcomes = await self.healing.on_each(children, fop, *args, **kwargs)
-        self._note(outcomes)
+        self._drop_failed(outcomes)
         return outcomes
 
-    def _note(self, outcomes: Mapping[int, Outcome[Any]]) -> None:
+    def _drop_failed(self, outcomes: Mapping[int, Outcome[Any]]) -> None:
         for child, outcome in outcomes.items():
             if outcome.error is not None:
-                self._leave(child, outcome.error)
+                self._drop_sink(child, outcome.error)
 
-    def _leave(self, child: int, error: OSError) -> None:
+    def _drop_sink(self, child: int, error: OSError) -> None:
         self.sinks.discard(child)
         self.errors[child] = error
 
@@ -734,11 +737,11 @@ async def heal_metadata(healing: HealContext, found: Callable[[Gfid], None]) -> 
         await examine_attributes(healing)
     if not healing.marked(Kind.METADATA):
         return False
-    direction = healing.directed(Kind.METADATA)
+    direction = healing.direction(Kind.METADATA)
     if is_split := direction.split:
         each = [frozenset((child,)) for child in sorted(healing.copies)]
-        right = latest_of_equal_directories(healing) or choose(healing, each, other_attributes(healing))
-        direction = Direction(right, frozenset(healing.copies) - right)
+        winners = latest_of_equal_directories(healing) or choose(healing, each, other_attributes(healing))
+        direction = Direction(winners, frozenset(healing.copies) - winners)
     sources, sinks = set(direction.sources), set(direction.sinks)
     source = min(sources - healing.file_arbiters or sources)
     if is_split:

@@ -136,8 +136,8 @@ async def journal_damaged_entries(healing: HealContext, damaged: Mapping[bytes, 
         witnesses = sorted(healing.found.keys() - {child}) if names else []
         await forget(healing.afr, healing.call, healing.gfid, [child], witnesses)
         # Keep the pre-images, from which the next heal can tell whether the entries are unchanged.
-        held = {name: journal.get(name, {}).get(child, LACKED) for name in sorted(names)}
-        await healing.store(keys.blame([child], [Kind.ENTRY], held), witnesses)
+        pre_images = {name: journal.get(name, {}).get(child, LACKED) for name in sorted(names)}
+        await healing.store(keys.blame([child], [Kind.ENTRY], pre_images), witnesses)
     return True
 
 
@@ -178,7 +178,7 @@ class HealProber(Prober):
             case WrittenLater(child, iatt):
                 return await was_written_later(healing, Kind.ENTRY, child, iatt)
             case Locate(child, gfid):
-                return await self._search(child, gfid) if healing.run.renames.searches_places else None
+                return await self._search(child, gfid) if healing.run.renames.searches_disputed else None
         return await super().answer(query)
 
     async def _search(self, child: int, gfid: Gfid) -> Loc | None:
@@ -343,7 +343,7 @@ class Adoption:
             holders = [each for each, iatt in holding.items() if iatt.gfid == shared]
             pre_images = list[PreImage]()
             if alike and (entry.is_outdated(child) or await self._is_blamed(child, shared)):
-                pre_images = await self._preimages(name, child, shared)
+                pre_images = await self._pre_images(name, child, shared)
                 await blame_contents(self.healing.afr, self.healing.call, shared, child, holders)
             if alike and holders and own_kind == FILE:
                 self.healing.afr.replicas.uncompared.add(shared)
@@ -360,7 +360,7 @@ class Adoption:
                 self.healing.request_comparison(iatt.gfid)
                 self.found(iatt.gfid)
 
-    async def _preimages(self, name: bytes, child: int, gfid: Gfid) -> list[PreImage]:
+    async def _pre_images(self, name: bytes, child: int, gfid: Gfid) -> list[PreImage]:
         """Return this replica's pre-images: the file that the volume replaced, and the current file's old state."""
         contents = await merged_journal(self.healing.afr, self.healing.call, gfid)
         found = [record.get(child) for record in (self.judge.missed.get(name, {}), contents.get(b"", {}))]
@@ -418,7 +418,7 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
     If one entry cannot be healed, the others still are. The directory then keeps its counters, and HealDeferred or
     SplitBrain is raised with the remaining names.
     """
-    direction, everyone = healing.directed(Kind.ENTRY), frozenset(healing.members)
+    direction, everyone = healing.direction(Kind.ENTRY), frozenset(healing.members)
     entries = await _begin(healing, found)
     await entries.plan()
     await _apply_with_batches(entries)
@@ -561,7 +561,7 @@ class DirectoryHeal:
                 await self._separate_gfids(name, holding)
             entry = self.judge.entry(name, holding)
             if entry.is_undecidable:
-                raise HealDeferred(f"{_text(name)}: {self.healing.names(self.healing.away)} must be online first")
+                raise HealDeferred(f"{_text(name)}: {self.healing.names(self.healing.nonmembers)} must be online first")
             plan = await self.judge.run(plan_entry(entry))
             if isinstance(plan, Split):
                 self.undecided[name] = self.holders.pop(name)
@@ -640,8 +640,10 @@ class DirectoryHeal:
                 pending = self.healing.copies[witness].record.pending
                 others = [other for other in holding if holding[other].gfid != iatt.gfid]
                 if any(not pending[other][Kind.ENTRY] for other in others):
-                    held = {name: LACKED} if await keeps_journal(self.healing.child(witness), self.healing.call) else {}
-                    await self.healing.store(keys.blame(others, [Kind.ENTRY], held), [witness])
+                    pre_images = (
+                        {name: LACKED} if await keeps_journal(self.healing.child(witness), self.healing.call) else {}
+                    )
+                    await self.healing.store(keys.blame(others, [Kind.ENTRY], pre_images), [witness])
         self.healing.afr.replicas.invalidate(self.healing.gfid)
 
     async def _unpark(self) -> None:
@@ -1088,8 +1090,8 @@ async def _settle(healing: HealContext, found: Callable[[Gfid], None]) -> None:
         if not await _is_in_doubt(healing):  # the dirty flag belonged to a live client
             return
         if healing.some_copies:
-            away = set(range(len(healing.afr.children))) - healing.afr.replicas.up
-            await healing.blame(Kind.ENTRY, frozenset(healing.members), sorted(away))
+            offline = set(range(len(healing.afr.children))) - healing.afr.replicas.up
+            await healing.blame(Kind.ENTRY, frozenset(healing.members), sorted(offline))
         else:
             healing.require_all()
             await heal_entries(healing, found)

@@ -74,12 +74,12 @@ class EntryActions:
         # If all others have the file here, no heal of another directory can have created it since the check, unless a
         # client has just linked it there.
         is_lacking = (child, iatt.gfid) in self._lacking and len(holders) + 1 == len(healing.members)
-        is_lacking = is_lacking and iatt.gfid not in healing.run.findings.made
+        is_lacking = is_lacking and iatt.gfid not in healing.run.findings.empty_files
         self._lacking.discard((child, iatt.gfid))
         if is_lacking or not await healing.has(child, iatt.gfid):
             await self._create(child, name, iatt, holders, out_of_band)
         elif iatt.is_dir:
-            healing.run.renames.with_two_places.add(iatt.gfid)
+            healing.run.renames.disputed.add(iatt.gfid)
             raise HealBlocked(f"its other name on {healing.name(child)} must be healed first")
         else:
             await node.link(healing.call, Loc(iatt.gfid), self.at(name))
@@ -158,7 +158,7 @@ class EntryActions:
                 await node.symlink(making, read.target, self.at(name), 0)
             else:
                 await node.mknod(making, self.at(name), iatt.mode, iatt.rdev, 0)
-                healing.run.findings.made.setdefault(iatt.gfid, set()).add(sink)
+                healing.run.findings.empty_files.setdefault(iatt.gfid, set()).add(sink)
         if not is_small_file(iatt):
             healing.run.findings.unfilled.setdefault(iatt.gfid, set()).add(sink)
 
@@ -204,7 +204,7 @@ class EntryActions:
                 await node.rmdir(call, place)
                 gone[paths[place.gfid]] = True
                 await forget(self.healing.afr, call, place.gfid, [child], self.sources - {child})
-                if not self.healing.away:
+                if not self.healing.nonmembers:
                     for source in self.sources:
                         await delete_entry_index(self.healing.child(source), call, place.gfid)
         finally:

@@ -34,7 +34,7 @@ class WouldExpose(HealDeferred):
 
 def awaiting_attributes(healing: HealContext) -> frozenset[int]:
     """Return the replicas whose attributes a metadata heal is due to overwrite."""
-    direction = healing.directed(Kind.METADATA)
+    direction = healing.direction(Kind.METADATA)
     return frozenset() if direction.split else direction.sinks
 
 

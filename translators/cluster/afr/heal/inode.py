@@ -76,9 +76,9 @@ async def _heal(healing: HealContext, found: Callable[[Gfid], None]) -> Result:
     for kind in Kind:
         if kind not in kinds and not (kind is Kind.DATA and Kind.ENTRY in kinds):  # missed entries also count as data
             await clear_counters(healing, kind)
-    healing.turn_to(None)
+    healing.select_kind(None)
     _defer_if_offline_sinks(healing, healed)
-    if healed and Kind.DATA in kinds and (healing.compares or healing.followed):
+    if healed and Kind.DATA in kinds and (healing.compares or healing.propagates_edit):
         await _store_baselines(healing)
     return Result.HEALED if healed else Result.NOTHING
 
@@ -91,7 +91,7 @@ def _may_need_heal(healing: HealContext) -> bool:
 async def _heal_kinds(healing: HealContext, kinds: Collection[Kind], found: Callable[[Gfid], None]) -> bool:
     """Heal those of the object's `kinds` of change that were requested. Return whether any needed it."""
     request, edits, is_file = healing.run.request, healing.run.findings.edits, Kind.DATA in kinds
-    if request.thorough and edits.counting and is_file:
+    if request.is_scrub and edits.counting and is_file:
         edits.compared += 1
     has_uncompared_sources = healing.compares and is_file and len(healing.copies) > 2 and healing.marked(Kind.DATA)
     healed = [await _heal_kind(healing, kind, found) for kind in kinds if kind in request.kinds]
@@ -102,7 +102,7 @@ async def _heal_kinds(healing: HealContext, kinds: Collection[Kind], found: Call
 
 async def _heal_kind(healing: HealContext, kind: Kind, found: Callable[[Gfid], None]) -> bool:
     """Heal one kind of change under its lock. Return whether there was anything to heal."""
-    healing.turn_to(kind)
+    healing.select_kind(kind)
     compares = healing.compares or (healing.run.request.resolving and kind is Kind.METADATA)
     if not healing.marked(kind) and (not compares or await seem_alike(healing, kind)):
         return False
@@ -116,7 +116,7 @@ async def _heal_kind(healing: HealContext, kind: Kind, found: Callable[[Gfid], N
 
 def _defer_if_offline_sinks(healing: HealContext, healed: bool) -> None:
     """Raise HealDeferred if an offline replica is blamed. What was `healed` on the others counts as progress."""
-    offline = [child for child in healing.away if child not in healing.damaged]
+    offline = [child for child in healing.nonmembers if child not in healing.damaged]
     if any(any(copy.record.pending[child]) for copy in healing.copies.values() for child in offline):
         healing.progress = healing.progress or healed
         raise HealDeferred(f"{healing.names(offline)} must be online first")
@@ -125,12 +125,12 @@ def _defer_if_offline_sinks(healing: HealContext, healed: bool) -> None:
 def _is_due_for_verification(healing: HealContext) -> bool:
     """An unverified file is compared by a full run or on request, but not by a heal that a caller's fop waits for."""
     has_time = healing.run.request.is_requested or healing.run.results.heal_progress is not None
-    return has_time and not healing.away and any(any(copy.record.unverified) for copy in healing.found.values())
+    return has_time and not healing.nonmembers and any(any(copy.record.unverified) for copy in healing.found.values())
 
 
 async def _compare_after_heal(healing: HealContext, found: Callable[[Gfid], None]) -> None:
     """Compare a file after it was healed by its counters alone, since two unblamed copies may still differ."""
-    healing.turn_to(Kind.DATA)
+    healing.select_kind(Kind.DATA)
     await healing.refresh()
     if not healing.marked(Kind.DATA) and not await seem_alike(healing, Kind.DATA):
         async with healing.locked(Kind.DATA, settle=True):
@@ -142,10 +142,10 @@ async def _store_baselines(healing: HealContext) -> None:
 
     A large file waits for the next heal that compares it, unless an edit of it was propagated.
     """
-    healing.turn_to(Kind.DATA)
+    healing.select_kind(Kind.DATA)
     with suppress(HealDeferred, OSError):  # the baseline is optional
         await healing.refresh()
-        if healing.followed or healing.size <= QUICK_BYTES_MAX:
+        if healing.propagates_edit or healing.size <= QUICK_BYTES_MAX:
             await contents_seem_alike(healing)
 
 

@@ -135,7 +135,7 @@ async def damaged_names(afr: ReplicaSet, directories: Sequence[Gfid]) -> dict[st
 
 # --- backlog statistics -----------------------------------------------------------------------------------------------
 
-ASKED_AT_ONCE = 128
+CONCURRENT_LOOKUPS = 128
 LOCKED_MAX = 32
 """Maximum number of objects on servers that are locked briefly to check for dirty flags of dead clients."""
 BLOCK_BYTES = 512
@@ -157,7 +157,7 @@ async def copies_with_counters(
     `on` selects the children to ask; the default is those online.
     """
     waiting = iter(gfids)
-    while some := list(islice(waiting, ASKED_AT_ONCE)):
+    while some := list(islice(waiting, CONCURRENT_LOOKUPS)):
         count_entries(len(some))
         await checkpoint()
         asked = afr.replicas.up if on is None else on

@@ -54,7 +54,7 @@ from .run import Run
 # If not, the directory is healed first, which gives one of the two a new gfid.
 
 
-async def name_it_lacks(healing: HealContext, source: int, sinks: Collection[int]) -> Loc | None:
+async def find_missing_name(healing: HealContext, source: int, sinks: Collection[int]) -> Loc | None:
     """Return the file's location on the source if a sink has its old contents under another name, or else None.
 
     The result is also None if the name is not found quickly (see `GfidLocator.find_bounded`).
@@ -78,7 +78,7 @@ async def require_same_name(
 
     A partial copy is not a version worth keeping. It is completed first, and the directory is healed afterwards.
     """
-    if (place := await name_it_lacks(healing, source, sinks)) is not None:
+    if (place := await find_missing_name(healing, source, sinks)) is not None:
         healing.run.renames.renamed.add(healing.gfid)
         for directory in await _diverging_ancestors(healing, source, sinks, place.parent):
             healing.request_comparison(directory)
@@ -95,13 +95,15 @@ async def _diverging_ancestors(
 
     The others may have been moved away out of band, and no counter leads to them.
     """
-    way, call = [directory], healing.call
-    while way[0] != ROOT_GFID:
-        place = await healing.run.renames.locator.find_bounded(healing.child(source), call, way[0])
-        if place is None or all([await is_at(healing.child(sink), call, place, way[0]) for sink in sorted(sinks)]):
+    ancestors, call = [directory], healing.call
+    while ancestors[0] != ROOT_GFID:
+        place = await healing.run.renames.locator.find_bounded(healing.child(source), call, ancestors[0])
+        if place is None or all(
+            [await is_at(healing.child(sink), call, place, ancestors[0]) for sink in sorted(sinks)]
+        ):
             break
-        way.insert(0, place.parent)
-    return way
+        ancestors.insert(0, place.parent)
+    return ancestors
 
 
 async def was_renamed_out_of_band(healing: HealContext, child: int, gfid: Gfid) -> bool:
@@ -111,7 +113,7 @@ async def was_renamed_out_of_band(healing: HealContext, child: int, gfid: Gfid) 
     False in case of doubt.
     """
     afr, node, call = healing.afr, healing.child(child), healing.call
-    if healing.away or afr.suspects.children or afr.afrs_below:
+    if healing.nonmembers or afr.suspects.children or afr.afrs_below:
         return False
     if not _is_local(node) and not await was_used_alone(healing, child):
         return False
@@ -163,17 +165,17 @@ async def forget_relocated(afr: ReplicaSet, run: Run) -> None:
 
 async def all_ancestors(afr: ReplicaSet, run: Run, objects: Iterable[tuple[int, Gfid]]) -> set[Gfid]:
     """Return all ancestor directories of the given (child, gfid) pairs."""
-    return {home for child, gfid in objects for home in await ancestors_on(afr, run, child, gfid)}
+    return {ancestor for child, gfid in objects for ancestor in await ancestors_on(afr, run, child, gfid)}
 
 
 async def ancestors_on(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> list[Gfid]:
     """Return the ancestors of an object on one child, starting with its parent."""
-    call, way = afr.replicas.own_call(), list[Gfid]()
+    call, ancestors = afr.replicas.own_call(), list[Gfid]()
     with suppress(OSError):  # the child lacks it, or the next heal retries
         while gfid != ROOT_GFID:
             gfid = (await run.renames.locator.find(afr.children[child], call, gfid)).parent
-            way.append(gfid)
-    return way
+            ancestors.append(gfid)
+    return ancestors
 
 
 async def is_below(afr: ReplicaSet, run: Run, gfid: Gfid, names: Collection[tuple[Gfid, bytes]]) -> bool:

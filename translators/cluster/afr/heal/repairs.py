@@ -82,9 +82,9 @@ class CallerRepairs:
                     await healing.inspect()
         except (OSError, HealDeferred, SplitBrain):
             return False
-        if healing.followed:
+        if healing.propagates_edit:
             await self._propagate_edit(healing)
-        return healing.followed or healing.marked(Kind.DATA)
+        return healing.propagates_edit or healing.marked(Kind.DATA)
 
     async def _propagate_edit(self, edited: HealContext) -> None:
         """Propagate an out-of-band edit while a caller waits. A large file is left to the background heal."""
@@ -93,7 +93,7 @@ class CallerRepairs:
             return
         healing = HealContext(self.afr, edited.gfid, edited.call)
         healing.request_comparison(edited.gfid)
-        healing.followed = True
+        healing.propagates_edit = True
         # The other copies are already blamed, so the next heal continues after a failure.
         with suppress(OSError, HealDeferred, SplitBrain), self.faults.as_errors(edited.gfid):
             await heal_object(healing, ignore)
@@ -254,7 +254,7 @@ class CallerRepairs:
         for _ in range(PLACING_ROUNDS):  # its new parent may have moved too
             if directory not in run.renames.unplaced:
                 return changed
-            unplaced, run.renames.with_two_places, changed = sorted(run.renames.unplaced), set(), True
+            unplaced, run.renames.disputed, changed = sorted(run.renames.unplaced), set(), True
             for above in await self._ancestors_top_down(run, unplaced):
                 await self._settle(run, above)
             await self._settle(run, parent)

@@ -47,24 +47,24 @@ async def agree_on_arbiters(healing: HealContext) -> None:
     """
     if not any(copy.record.file_arbiters for copy in healing.found.values()):
         return
-    deciding = healing.directed(Kind.DATA).sources or healing.file_arbiters & unblamed(healing.found, (Kind.DATA,))
+    deciding = healing.direction(Kind.DATA).sources or healing.file_arbiters & unblamed(healing.found, (Kind.DATA,))
     recorded = [healing.found[child].record.file_arbiters for child in deciding]
     if recorded:
         await record_arbiters(healing, frozenset.intersection(*recorded))
 
 
-async def record_arbiters(healing: HealContext, right: frozenset[int]) -> None:
-    """Record on all copies that exactly the replicas in `right` are arbiters.
+async def record_arbiters(healing: HealContext, arbiters_wanted: frozenset[int]) -> None:
+    """Record on all copies that exactly the replicas in `arbiters_wanted` are arbiters.
 
     A former arbiter is blamed for the data, so that the heal copies it. Anything written there out of band in the
     meantime is saved as a conflict copy. An offline replica learns of the change when it is healed.
     """
-    keys, changed, away = healing.keys, False, sorted({*healing.away, *healing.afr.replicas.left_out})
+    keys, changed, offline = healing.keys, False, sorted({*healing.nonmembers, *healing.afr.replicas.left_out})
     for witness, copy in sorted(healing.found.items()):
-        if (recorded := copy.record.file_arbiters) != right:
-            unaware = [child for child in away if not any(copy.record.pending[child])]
-            arbiters = keys.promote_arbiters(recorded - right, blamed=True) | Update(
-                keys.arbiter_markers(right - recorded)
+        if (recorded := copy.record.file_arbiters) != arbiters_wanted:
+            unaware = [child for child in offline if not any(copy.record.pending[child])]
+            arbiters = keys.promote_arbiters(recorded - arbiters_wanted, blamed=True) | Update(
+                keys.arbiter_markers(arbiters_wanted - recorded)
             )
             await healing.store(keys.blame(unaware, [Kind.DATA]) | arbiters, [witness])
             changed = True
@@ -94,7 +94,7 @@ async def only_arbiters_have(healing: HealContext, gfid: Gfid) -> bool:
     directory.
     """
     replicas = healing.afr.replicas
-    if healing.away or replicas.left_out or replicas.resyncing or healing.afr.suspects.children:
+    if healing.nonmembers or replicas.left_out or replicas.resyncing or healing.afr.suspects.children:
         return False
     asking = healing.call.with_xdata(dict(replicas.keys.asked))
     having = copies_of(replicas.keys, await healing.on_each(healing.members, Translator.lookup, asking, Loc(gfid)))
@@ -107,7 +107,7 @@ CHANGING = ("changing",)
 
 
 @define
-class Holding:
+class FileReplicas:
     """The actual arbiters of a file, and the number of replicas that should hold its data."""
 
     file_arbiters: frozenset[int]
@@ -119,41 +119,41 @@ class Holding:
         return not self.names_left and not self.file_arbiters.issuperset(range(self.wanted, children))
 
 
-class NumberOfCopies:
+class ReplicaCounts:
     """Tracks whether all files have the configured replica count."""
 
     def __init__(self, afr: ReplicaSet) -> None:
         self._afr = afr
 
     @property
-    def _asked(self) -> tuple[str, ...]:
+    def _configured_rules(self) -> tuple[str, ...]:
         return self._afr.wanted_copies.stamp(self._afr.replicas.keys.pending)
 
     async def is_settled(self) -> bool:
         """Return whether the last heal left every file with the replica count that is configured now."""
         for root in self._afr.replicas.online_roots():
-            if (await root.load("replica_rules")).replica_rules != self._asked:
+            if (await root.load("replica_rules")).replica_rules != self._configured_rules:
                 return False
         return True
 
     async def settled(self) -> None:
         """Record that every file has the configured replica count."""
-        await self._note(self._asked)
+        await self._store(self._configured_rules)
 
     async def unsettled(self) -> None:
         """Invalidate that record before the first file changes. It would be wrong if the option were reverted."""
-        await self._note(CHANGING)
+        await self._store(CHANGING)
 
-    async def _note(self, rules: tuple[str, ...]) -> None:
+    async def _store(self, rules: tuple[str, ...]) -> None:
         for root in self._afr.replicas.online_roots():
             await root.store(replica_rules=rules)
 
-    async def wrong(self) -> Mapping[Gfid, Holding]:
+    async def wrong(self) -> Mapping[Gfid, FileReplicas]:
         """Return the files with too many or too few copies.
 
         A file with several names gets the highest count that any of them requires.
         """
-        found = dict[Gfid, Holding]()
+        found = dict[Gfid, FileReplicas]()
         async for gfid, file in self._files():
             known = found.setdefault(gfid, file)
             known.wanted, known.names_left = max(known.wanted, file.wanted), known.names_left - 1
@@ -161,10 +161,10 @@ class NumberOfCopies:
                 del found[gfid]
         return found
 
-    def _fits(self, file: Holding) -> bool:
+    def _fits(self, file: FileReplicas) -> bool:
         return file.file_arbiters == frozenset(range(file.wanted, len(self._afr.children)))
 
-    async def _files(self) -> AsyncIterator[tuple[Gfid, Holding]]:
+    async def _files(self) -> AsyncIterator[tuple[Gfid, FileReplicas]]:
         """Yield each file on the first online child once per name, with the count that this name requires."""
         replicas = self._afr.replicas
         async for directory in walk([replicas.first_up()], replicas.own_call().with_xdata(replicas.keys.asked)):
@@ -172,7 +172,7 @@ class NumberOfCopies:
             for entry in directory.entries:
                 if (iatt := entry.iatt) is not None and iatt.is_file:
                     arbiters = Changelog.read(replicas.keys, entry.xdata).file_arbiters
-                    yield iatt.gfid, Holding(arbiters, self._afr.wanted_copies.of(entry.name), iatt.nlink)
+                    yield iatt.gfid, FileReplicas(arbiters, self._afr.wanted_copies.of(entry.name), iatt.nlink)
 
 
 async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
@@ -187,21 +187,21 @@ async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
     async with healing.holding(Kind.DATA, waits=True):
         await healing.inspect()
         if not afr.replicas.quorum.met(healing.found):
-            raise HealDeferred(f"{healing.names(healing.away)} must be online first")
+            raise HealDeferred(f"{healing.names(healing.nonmembers)} must be online first")
         await record_arbiters(healing, frozenset(child for child in healing.file_arbiters if child >= number))
     return True
 
 
-async def give_up_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
+async def drop_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
     """Drop the unfinished copies of a file beyond the first `number` replicas. Return whether there were any.
 
     Otherwise every heal would try to fill a full disk with data that the pattern does not require.
     """
     healing = HealContext(afr, gfid, afr.replicas.own_call())
     async with healing.locked(Kind.DATA, waits=True):
-        judged = healing.directed(Kind.DATA)
+        judged = healing.direction(Kind.DATA)
         unwanted = frozenset(child for child in judged.sinks if child >= number and not healing.has_version(child))
-        if not unwanted or healing.away or not judged.sources.issuperset(range(number)):
+        if not unwanted or healing.nonmembers or not judged.sources.issuperset(range(number)):
             return False
         await record_arbiters(healing, healing.file_arbiters | unwanted)
         await healing.on_each(unwanted, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
@@ -214,14 +214,14 @@ async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[
     Raises HealDeferred if a child is offline, or if a copy that is to stay is not known to be good.
     """
     healing = HealContext(afr, gfid, afr.replicas.own_call())
-    healing.turn_to(Kind.DATA)
+    healing.select_kind(Kind.DATA)
     await healing.refresh()
     if afr.suspects.children or not await contents_seem_alike(healing):
         raise HealDeferred("its copies differ, or a replica was shut down uncleanly; run volgraph scrub first")
     async with healing.locked(Kind.DATA, waits=True):
-        away = [*healing.away, *sorted(afr.replicas.left_out)]
-        if away:
-            raise HealDeferred(f"a surplus copy is kept until {healing.names(away)} is online")
+        offline = [*healing.nonmembers, *sorted(afr.replicas.left_out)]
+        if offline:
+            raise HealDeferred(f"a surplus copy is kept until {healing.names(offline)} is online")
         surplus = frozenset(child for child in healing.copies if child >= number)
         if healing.marked(Kind.DATA) or len(healing.copies) - len(surplus) < number:
             raise HealDeferred("the remaining copies must be healed first")
@@ -241,16 +241,16 @@ async def drop_unwanted_copies(afr: ReplicaSet, failed: Sequence[HealItem], comp
 
     Called after a heal has failed for those files. Return whether any copy was dropped.
     """
-    numbers, any_given_up = NumberOfCopies(afr), False
+    counts, any_dropped = ReplicaCounts(afr), False
     with suppress(OSError):  # the report already shows the error
-        if afr.wanted_copies.everywhere or (await numbers.is_settled() and not compares):
+        if afr.wanted_copies.everywhere or (await counts.is_settled() and not compares):
             return False
-        wrong = await numbers.wrong()
+        wrong = await counts.wrong()
         for item in failed:
             if (file := wrong.get(item.gfid)) is not None and file.has_surplus(len(afr.children)):
                 with suppress(HealDeferred):
-                    any_given_up |= await give_up_unfinished(afr, item.gfid, file.wanted)
-    return any_given_up
+                    any_dropped |= await drop_unfinished(afr, item.gfid, file.wanted)
+    return any_dropped
 
 
 async def apply_replica_counts(
@@ -260,13 +260,13 @@ async def apply_replica_counts(
 
     Unless `compares` is set, this is done only if the configuration has changed. `heal` fills the new copies.
     """
-    numbers = NumberOfCopies(afr)
-    if await numbers.is_settled() and (afr.wanted_copies.everywhere or not compares):
+    counts = ReplicaCounts(afr)
+    if await counts.is_settled() and (afr.wanted_copies.everywhere or not compares):
         return
-    wrong = await numbers.wrong()
+    wrong = await counts.wrong()
     missing = [gfid for gfid, file in wrong.items() if any(child < file.wanted for child in file.file_arbiters)]
     if wrong:
-        await numbers.unsettled()
+        await counts.unsettled()
     for gfid in missing:
         try:
             await want_copies(afr, gfid, wrong[gfid].wanted)
@@ -278,16 +278,16 @@ async def apply_replica_counts(
         surplus = {gfid: file.wanted for gfid, file in wrong.items() if file.has_surplus(len(afr.children))}
         await _remove_all_surplus(afr, report, surplus, on_healed)
     if report.clean:
-        await numbers.settled()
+        await counts.settled()
 
 
 async def _remove_all_surplus(
     afr: ReplicaSet, report: HealReport, surplus: Mapping[Gfid, int], on_healed: OnHealed
 ) -> None:
     """Remove surplus copies. `surplus` maps each file to the number of copies to keep."""
-    away = [child.name for number, child in enumerate(afr.children) if number not in afr.replicas.up]
-    if surplus and away:
-        why = f"surplus copies are kept until {' and '.join(away)} is online"
+    offline = [child.name for number, child in enumerate(afr.children) if number not in afr.replicas.up]
+    if surplus and offline:
+        why = f"surplus copies are kept until {' and '.join(offline)} is online"
         report.pending.append(HealItem(ROOT_GFID, reason=why, path=NamedPath(b"/")))
         return
     for gfid, number in surplus.items():

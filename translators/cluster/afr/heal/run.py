@@ -46,7 +46,7 @@ class RunRequest:
     """The entry of that directory that the decision applies to, or empty for all."""
     kinds: Collection[Kind] = tuple(Kind)
     """The kinds of change to heal."""
-    thorough: bool = False
+    is_scrub: bool = False
     """True for a scrub, which compares the copies of every object."""
     resolution: Policy | None = None
     """The operator's decision. Attributes are then compared too, since no counter shows their conflicts."""
@@ -85,10 +85,10 @@ class RenameState:
     misplaced: dict[tuple[int, Gfid], Loc] = field(factory=dict)
     """The current location of each misplaced object, by child and gfid. It will be moved to its proper location."""
     locator: GfidLocator = field(factory=GfidLocator)
-    with_two_places: set[Gfid] = field(factory=set)
+    disputed: set[Gfid] = field(factory=set)
     """Directories whose location differs between replicas, and that the current pass could not settle."""
-    searches_places: bool = False
-    """True to search the trees for the directories in `with_two_places`. This is slow, and so a last resort."""
+    searches_disputed: bool = False
+    """True to search the trees for the directories in `disputed`. This is slow, and so a last resort."""
     crossed: set[Gfid] = field(factory=set)
     """Directories that would have to be moved into themselves."""
     leaders: dict[Gfid, int] = field(factory=dict)
@@ -104,7 +104,7 @@ class RenameState:
     @property
     def unplaced(self) -> set[Gfid]:
         """The objects whose location the last pass could not settle."""
-        return {gfid for _, gfid in self.misplaced} | self.with_two_places
+        return {gfid for _, gfid in self.misplaced} | self.disputed
 
     @asynccontextmanager
     async def placing(self, gfid: Gfid) -> AsyncIterator[None]:
@@ -157,11 +157,11 @@ class EditLimit:
 class Findings:
     """What the heal of one object has learned for the heals of others."""
 
-    suspicious: set[Gfid] = field(factory=set)
+    to_compare: set[Gfid] = field(factory=set)
     """Objects whose copies are compared even without changelog counters."""
     names: dict[Gfid, tuple[Gfid, bytes]] = field(factory=dict)
     """The parent and name of each object in the healed directories."""
-    made: dict[Gfid, set[int]] = field(factory=dict)
+    empty_files: dict[Gfid, set[int]] = field(factory=dict)
     """The empty files that this heal has created, and on which children. They are journaled as heal targets."""
     unfilled: dict[Gfid, set[int]] = field(factory=dict)
     """The objects that this heal has created and will fill individually, and on which children."""
@@ -279,7 +279,7 @@ class Run:
             results.heal_progress.is_done(gfid, succeeded=result in (Result.HEALED, Result.NOTHING, Result.GONE))
         if result is Result.HEALED:
             results.progressed = True
-            self.findings.made.pop(gfid, None)
+            self.findings.empty_files.pop(gfid, None)
             results.unhealed.discard(gfid)
             self.request.on_healed(item)
         if result in (Result.PENDING, Result.FAILED, Result.SPLIT):

@@ -93,15 +93,15 @@ class HealRunner:
         self._describe(healing, item)
         await self._explain(healing, result, item)
         run.record(result, item)
-        if run.request.thorough and result in (Result.NOTHING, Result.HEALED):
-            for child in healing.away:
+        if run.request.is_scrub and result in (Result.NOTHING, Result.HEALED):
+            for child in healing.nonmembers:
                 run.results.compared_without.setdefault(child, set()).add(gfid)
         if gfid in run.results.unhealed and gfid not in run.results.waiting and healing.may_be_directory:
             run.results.stuck.add(gfid)
         run.results.progressed = run.results.progressed or healing.progress
         if has_move_counters(healing):
             run.results.moved.add(gfid)
-        elif result in (Result.GONE, Result.NOTHING) and not run.request.thorough:
+        elif result in (Result.GONE, Result.NOTHING) and not run.request.is_scrub:
             await drop_from_indices(self.afr, gfid, exists=result is Result.NOTHING)
 
     async def _attempt(self, healing: HealContext, item: HealItem, found: Callable[[Gfid], None]) -> Result:
@@ -145,7 +145,7 @@ class HealRunner:
         if result in (Result.HEALED, Result.SPLIT):
             remarks = run.results.remarks.pop(gfid, [])[:NAMES_IN_MESSAGE]
             if result is Result.HEALED:
-                item.reason = "; ".join(filter(None, (healing.because, *remarks)))
+                item.reason = "; ".join(filter(None, (healing.cause, *remarks)))
             # Log the remarks unless they appear in a report that the operator reads.
             if remarks and not (result is Result.HEALED and run.request.is_requested):
                 await self.log_remarks(gfid, remarks, item.path)

@@ -40,7 +40,7 @@ directory counts as at least `OBJECT_BYTES`, which limits the requests in flight
 """
 ALONE = COPYING_BYTES + 1
 """The size of an object that must not be copied together with another."""
-ASKED_AT_ONCE = 128
+CONCURRENT_LOOKUPS = 128
 
 
 @define(eq=False)
@@ -131,8 +131,8 @@ class HealQueue:
     async def _classify(self, unknown: dict[Gfid, None]) -> None:
         """Move the next objects from `unknown` to their groups."""
         await checkpoint()
-        asked = list(islice(unknown, ASKED_AT_ONCE))
-        made, unfilled = self._run.findings.made, self._run.findings.unfilled
+        asked = list(islice(unknown, CONCURRENT_LOOKUPS))
+        made, unfilled = self._run.findings.empty_files, self._run.findings.unfilled
         small = {gfid for gfid in asked if gfid in made and gfid not in unfilled}
         small |= await self._small_files([gfid for gfid in asked if gfid not in made and gfid not in unfilled])
         sizes: dict[Gfid, int | None] = {gfid: ALONE for gfid in asked if gfid not in small}
@@ -174,7 +174,7 @@ class HealQueue:
             return None
         sources = copies.keys() - created_on
         may_be_stale = lacking(copies) | {child for child, copy in copies.items() if any(copy.record.dirty)}
-        if not created_on or not sources or sources & may_be_stale or gfid in self._run.findings.suspicious:
+        if not created_on or not sources or sources & may_be_stale or gfid in self._run.findings.to_compare:
             return ALONE
         if not copies[min(sources)].iatt.is_dir:
             return max(OBJECT_BYTES, *(copy.iatt.size for copy in copies.values()))

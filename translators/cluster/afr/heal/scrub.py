@@ -83,13 +83,13 @@ async def _has_no_counters(healing: HealContext) -> bool:
     healing.require_all()
     is_flagged = any(copy.record.marked or any(copy.record.unverified) for copy in healing.found.values())
     is_new = healing.gfid in healing.afr.replicas.uncompared
-    return not (healing.away or is_flagged or is_new or has_move_counters(healing))
+    return not (healing.nonmembers or is_flagged or is_new or has_move_counters(healing))
 
 
 async def _replicas_agree(healing: HealContext) -> bool:
     kinds = contents_of(healing.found[0].iatt)
     for kind in kinds:
-        healing.turn_to(kind)
+        healing.select_kind(kind)
         if not await (_entries_agree(healing) if kind is Kind.ENTRY else seem_alike(healing, kind)):
             return False
     if healing.run.findings.edits.counting and Kind.DATA in kinds:

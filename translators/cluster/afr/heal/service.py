@@ -134,7 +134,13 @@ class HealService(ABC):
 
     @abstractmethod
     async def heal_on_request(
-        self, gfid: Gfid | None, full: bool, policy: Policy | None, name: bytes, told: OnHealed, pace: Throttle | None
+        self,
+        gfid: Gfid | None,
+        full: bool,
+        policy: Policy | None,
+        name: bytes,
+        on_healed: OnHealed,
+        pace: Throttle | None,
     ) -> HealReport:
         """Like `heal`, for an operator who waits for the result. See `Assembly.heal`."""
 

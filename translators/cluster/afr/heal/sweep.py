@@ -89,7 +89,7 @@ class Sweep:
         try:
             await before_full_heal(self.afr)
             if not suspects.rebuilding and not self.run.request.resolving:
-                await attrs.evolve(self, run=self.run.with_request(thorough=False))._heal_batches_first()
+                await attrs.evolve(self, run=self.run.with_request(is_scrub=False))._heal_batches_first()
             report = await self.heal()
             if report.waits_for_repair:
                 await after_full_heal(self.afr)
@@ -116,7 +116,7 @@ class Sweep:
     async def heal(self) -> HealReport:
         """Heal the requested object or the volume, and publish the report."""
         request, results = self.run.request, self.run.results
-        everything = request.thorough or request.resolving
+        everything = request.is_scrub or request.resolving
         if request.gfid is None:
             await self._heal_volume(everything)
         else:
@@ -131,10 +131,10 @@ class Sweep:
     async def _heal_volume(self, everything: bool) -> None:
         run = self.run
         waiting = await self.daemon.candidates(everything)
-        if run.request.thorough:  # no entry leads to a file that was moved out of a brick
+        if run.request.is_scrub:  # no entry leads to a file that was moved out of a brick
             waiting |= await self.daemon.marked() or set()
         if run.request.is_requested:
-            run.findings.suspicious.update(self.daemon.lacking)
+            run.findings.to_compare.update(self.daemon.lacking)
         await self._run_passes(waiting)
         if not everything and waiting and (later := await self._marked_by_glusterfs()):
             await self._run_passes(later - waiting - run.results.by_object.keys())
@@ -167,7 +167,7 @@ class Sweep:
             return
         elsewhere = [(other, gfid) for child, gfid in parked for other in sorted(self.afr.replicas.up - {child})]
         ancestors = await all_ancestors(self.afr, run, elsewhere)
-        run.findings.suspicious |= ancestors
+        run.findings.to_compare |= ancestors
         await self._run_passes(ancestors | {place.parent for place in parked.values()})
 
     async def _forget_moved_out_files(self) -> None:
@@ -177,7 +177,7 @@ class Sweep:
         scrub searches then: it reads the tree anyway.
         """
         run = self.run
-        if run.results.waiting and (run.request.thorough or not run.results.stuck):
+        if run.results.waiting and (run.request.is_scrub or not run.results.stuck):
             for gfid in await forget_moved_out_files(self.afr, run, run.results.waiting - run.renames.unplaced):
                 run.results.waiting.discard(gfid)
                 run.results.by_object.pop(gfid, None)
@@ -192,7 +192,7 @@ class Sweep:
         while (run.results.waiting or run.results.stuck) and self.afr.replicas.all_online:
             up, gfids = sorted(self.afr.replicas.up), run.renames.unplaced
             if run.results.stuck:
-                gfids = await self._beside_conflicts(gfids)
+                gfids = await self._unaffected_by_conflicts(gfids)
                 if not gfids:
                     return
             ancestors = await all_ancestors(self.afr, run, product(up, sorted(gfids)))
@@ -200,12 +200,12 @@ class Sweep:
             ancestors |= await all_ancestors(
                 self.afr, run, product(sorted(self.afr.choice.shared), sorted(run.results.waiting))
             )
-            if ancestors <= run.findings.suspicious and not await choose_leaders(self.afr, run, gfids):
+            if ancestors <= run.findings.to_compare and not await choose_leaders(self.afr, run, gfids):
                 return
-            run.findings.suspicious |= ancestors
+            run.findings.to_compare |= ancestors
             await self._run_passes(ancestors | run.results.waiting)
 
-    async def _beside_conflicts(self, gfids: set[Gfid]) -> set[Gfid]:
+    async def _unaffected_by_conflicts(self, gfids: set[Gfid]) -> set[Gfid]:
         """Return the `gfids` whose location is decided now, although split-brains are unresolved.
 
         Until then no path leads to them. They are those that are not at or below an entry in split-brain, and
@@ -245,7 +245,7 @@ class Sweep:
     async def _run_passes(self, waiting: set[Gfid]) -> None:
         """Heal these objects and any found along the way. Retry the rest while a pass makes progress."""
         results, renames, edits = self.run.results, self.run.renames, self.run.findings.edits
-        is_resumable = self.run.request.thorough and len(waiting) > 1
+        is_resumable = self.run.request.is_scrub and len(waiting) > 1
         cursor = ScrubCursor(self.afr, self.afr.replicas.own_call()) if is_resumable else None
         order = sorted(waiting) if cursor is None else await cursor.in_turn(waiting)
         for _ in range(PASSES_MAX):
@@ -261,16 +261,16 @@ class Sweep:
                     log.warning("%s: %s", self.afr.name, WAITS_FOR_ANOTHER_HEALER)
                 await self.afr.seams.clock.sleep(pause)
             elif not (results.progressed or has_counted_edits):
-                if renames.searches_places or not renames.with_two_places:
+                if renames.searches_disputed or not renames.disputed:
                     break
-                renames.searches_places = True
+                renames.searches_disputed = True
         if cursor is not None:
             await cursor.ended()
 
     async def _pass_once(self, order: Iterable[Gfid], cursor: ScrubCursor | None) -> None:
         run = self.run
         run.results.unhealed, run.results.progressed, run.results.met_other_healer = set(), False, False
-        run.renames.with_two_places = set()
+        run.renames.disputed = set()
         epoch = self.afr.replicas.epoch
         queue = HealQueue(self.afr, run, dict.fromkeys(order))
         if run.results.heal_progress is not None:
@@ -305,7 +305,7 @@ class Sweep:
             return (
                 gfid not in self._unconfirmed
                 and gfid not in run.results.by_object
-                and gfid not in run.findings.suspicious
+                and gfid not in run.findings.to_compare
             )
 
         if not is_untried(first) or not can_overlap_comparisons(self.afr, run):

@@ -83,7 +83,7 @@ async def states_of(healing: HealContext) -> Mapping[int, BaselineState]:
 
     The result is empty if a replica is missing or a brick does not support baselines.
     """
-    if not healing.run.findings.baselines_supported or healing.away or healing.afr.replicas.left_out:
+    if not healing.run.findings.baselines_supported or healing.nonmembers or healing.afr.replicas.left_out:
         return {}
     answers = await healing.on_each(healing.copies, Translator.getxattr, healing.call, healing.loc, BASELINE_KEY)
     if any(outcome.errno in (errno.ENODATA, errno.EOPNOTSUPP) for outcome in answers.values()):
@@ -102,12 +102,12 @@ async def store_baseline(healing: HealContext, states: Mapping[int, BaselineStat
     `states` must have been read before the contents were: a brick refuses if its copy has changed since.
     """
     rows = _common_baselines(states)
-    if not healing.followed and rows and all(_fits(states[child]) for child in rows):
+    if not healing.propagates_edit and rows and all(_fits(states[child]) for child in rows):
         return  # the baseline is current
     now, answers = healing.afr.seams.clock.time_ns(), Answers[Acknowledged]()
     call = healing.call.with_xdata({BYPASS_KEY: 1}) if healing.afr.is_inner else healing.call
     for child, state in sorted(states.items()):
-        values = {BASELINE_KEY: Baseline(state.look, checksum, now, healing.followed).pack()}
+        values = {BASELINE_KEY: Baseline(state.look, checksum, now, healing.propagates_edit).pack()}
         answers.wind([healing.child(child)], Translator.setxattr, call, healing.loc, values)
     await answers.all()
 
@@ -160,7 +160,7 @@ async def sources_by_baseline(
 
     `groups` partitions the copies by contents. If `reads` is False, a caller is waiting and the file is not read.
 
-    Return None if the baselines give no answer, and an empty set if the operator must decide; `healing.because` then
+    Return None if the baselines give no answer, and an empty set if the operator must decide; `healing.cause` then
     has the reason. Raises HealDeferred until all edits have been counted.
     """
     states = await _trusted_states(healing)
@@ -176,15 +176,15 @@ async def sources_by_baseline(
         return None
     names = healing.names(sorted(changed))
     if all(_fits(states[child]) for child in changed):
-        healing.because = f"the data is corrupt on {names}; check that disk"
+        healing.cause = f"the data is corrupt on {names}; check that disk"
         return intact
     if await _is_truncated_copy(healing, min(changed), min(intact), reads):
-        healing.because = f"shorter on {names}: the file was truncated, or that disk was copied with errors"
+        healing.cause = f"shorter on {names}: the file was truncated, or that disk was copied with errors"
         return frozenset()
-    healing.because = await _objection(healing, {child: states[child] for child in changed}, rows, groups)
-    if healing.because:
+    healing.cause = await _objection(healing, {child: states[child] for child in changed}, rows, groups)
+    if healing.cause:
         return frozenset()
-    healing.because, healing.followed = f"edited on {names}", True
+    healing.cause, healing.propagates_edit = f"edited on {names}", True
     return changed
 
 
@@ -253,7 +253,7 @@ async def access_sources_by_baseline(healing: HealContext) -> frozenset[int] | N
     how = f"mode or owner changed on {names}"
     if _are_too_many(healing, states, how):
         return None
-    healing.because, healing.followed = healing.because or how, True
+    healing.cause, healing.propagates_edit = healing.cause or how, True
     return changed
 
 
@@ -327,7 +327,7 @@ async def _blame_unreadable(healing: HealContext, iatts: Mapping[int, Iatt], err
         # It may be a newer version that is still partly readable.
         raise fail(error.errno or errno.EIO, f"cannot read the file on {healing.names(unreadable)}") from error
     await _blame(healing, iatts.keys() - unreadable, unreadable, ours(healing.gfid))
-    healing.because = f"unreadable on {healing.names(unreadable)}; check that disk"
+    healing.cause = f"unreadable on {healing.names(unreadable)}; check that disk"
 
 
 async def _record_verdict(healing: HealContext, iatts: Mapping[int, Iatt], right: Collection[int] | None) -> None:
@@ -349,7 +349,7 @@ def _may_extend(healing: HealContext, iatts: Mapping[int, Iatt], longest: Collec
 
 async def mark_verified(healing: HealContext) -> None:
     """Clear the `unverified` flag of a file whose replicas have all been compared, or are blamed where they differ."""
-    if healing.away:
+    if healing.nonmembers:
         return
     for child, copy in sorted(healing.found.items()):
         if any(copy.record.unverified):
@@ -564,7 +564,7 @@ async def _changed_access(healing: HealContext) -> frozenset[int] | None:
     Return None if other attributes differ too, or if it is not known which copy was changed.
     """
     copies, first = sorted(healing.copies), min(healing.copies)
-    if healing.right or healing.resolving or not healing.copies[first].iatt.is_file:
+    if healing.winners or healing.resolving or not healing.copies[first].iatt.is_file:
         return None
     if any(_other_difference(healing, first, child) for child in copies):
         return None
@@ -577,16 +577,16 @@ def choose(healing: HealContext, groups: Sequence[frozenset[int]], why: str) -> 
     `why` describes the difference. Raises SplitBrain if there is no policy or it cannot decide.
     """
     iatts = {child: copy.iatt for child, copy in healing.copies.items()}
-    if healing.right:  # already chosen for another difference; a version wins as a whole
-        right = next((group for group in groups if group & healing.right), None)
+    if healing.winners:  # already chosen for another difference; a version wins as a whole
+        right = next((group for group in groups if group & healing.winners), None)
         if right is None:
-            raise HealDeferred(f"{healing.names(sorted(healing.right))} must be online first")
+            raise HealDeferred(f"{healing.names(sorted(healing.winners))} must be online first")
         return right
     try:
-        healing.right = healing.chosen(iatts, groups)
+        healing.winners = healing.chosen(iatts, groups)
     except Undecided as undecided:
         raise healing.conflict(f"{why}; {undecided}" if str(undecided) else why) from None
-    return healing.right
+    return healing.winners
 
 
 def latest_of_equal_directories(healing: HealContext) -> frozenset[int] | None:
@@ -596,7 +596,7 @@ def latest_of_equal_directories(healing: HealContext) -> frozenset[int] | None:
     keys of mirrors above, which are merged.
     """
     copies = healing.copies
-    if healing.away or healing.right or not copies[min(copies)].iatt.is_dir:
+    if healing.nonmembers or healing.winners or not copies[min(copies)].iatt.is_dir:
         return None
     first, *others = (CopyAttributes(copy.iatt, healing.xattrs[child]) for child, copy in copies.items())
     if not all(differ_only_in_afr_keys(healing.afr.replicas.keys, first, other) for other in others):

@@ -137,9 +137,17 @@ class StrictHealer(HealService):
         return await self.heal_on_request(gfid, full, None, b"", ignore, pace)
 
     async def heal_on_request(
-        self, gfid: Gfid | None, full: bool, policy: Policy | None, name: bytes, told: OnHealed, pace: Throttle | None
+        self,
+        gfid: Gfid | None,
+        full: bool,
+        policy: Policy | None,
+        name: bytes,
+        on_healed: OnHealed,
+        pace: Throttle | None,
     ) -> HealReport:
-        return await self.run(HealRun(self, full, policy, told, pace or Throttle()), None if gfid is None else [gfid])
+        return await self.run(
+            HealRun(self, full, policy, on_healed, pace or Throttle()), None if gfid is None else [gfid]
+        )
 
     async def _heal_in_background(self, listed: float) -> HealReport:
         # A process that exits in the middle of a large file would leave a partial copy where there was an old one.
