@@ -54,7 +54,7 @@ def test_keygen_overwrites_nothing(key, tmp_path, name):
 
 
 @pytest.mark.parametrize("words", [("ls", "c.vol:/"), ("scrub", "c.vol"), ("status", "c.vol")])
-def test_a_wrong_key_is_named(key, tmp_path, words):
+def test_wrong_key_error_names_the_key_file(key, tmp_path, words):
     assert command("mkdir", "c.vol:/d", cwd=tmp_path).returncode == 0
     key.write_text("22" * 32)
     done = command(*words, cwd=tmp_path)
@@ -82,7 +82,7 @@ def test_without_cryptography_only_a_spec_with_a_cipher_fails(key, tmp_path):
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("side", ["client", "server"])
-async def test_two_clients_of_a_server_append_to_one_file(key, side):
+async def test_concurrent_appends_through_cipher_and_server_lose_nothing(key, side):
     def encrypted(child, where):
         return Cipher("cipher", [child], key_file=str(key)) if side == where else child
 
@@ -113,7 +113,7 @@ async def test_two_clients_of_a_server_append_to_one_file(key, side):
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("side", ["client", "server"])
-async def test_verify_repairs_a_served_replica_that_was_cut(key, side):
+async def test_scrub_repairs_truncated_encrypted_remote_replica(key, side):
     def encrypted(child, where):
         return Cipher("cipher", [child], key_file=str(key)) if side == where else child
 

@@ -38,7 +38,7 @@ SHELLS = {
 
 
 @pytest.mark.parametrize("name", SHELLS)
-def test_tab_completes(name, tmp_path):
+def test_shell_completes_commands_options_and_paths(name, tmp_path):
     argv, setup = SHELLS[name]
     if shutil.which(argv[0]) is None:
         pytest.skip(f"NOT RUN: {argv[0]} (apt install {argv[0]})")

@@ -1,4 +1,4 @@
-"""Two disks had an edit of one file, and a heal has kept both. A person hears of the other version until it is gone."""
+"""A conflict copy that a heal saved is reported until the operator removes or renames it."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ from volgraph.translators.common.cluster import file_of, is_conflict_copy, versi
 
 pytestmark = pytest.mark.anyio
 KEY = "trusted.afr.mirror.versions.volgraph-id"
-WAITS = "1 conflict copy awaits review"
+REVIEW_NOTICE = "1 conflict copy awaits review"
 
 
-def over(folder: Path, *names: str) -> Afr:
+def mirror_on(folder: Path, *names: str) -> Afr:
     return disk_mirror(*(folder / name for name in names or "ab"), self_heal_daemon=False)
 
 
@@ -41,7 +41,7 @@ def put(path: Path, text: str) -> None:
 
 
 async def sentence(folder: Path, *names: str) -> str:
-    async with volgraph.open(over(folder, *names)) as vol:
+    async with volgraph.open(mirror_on(folder, *names)) as vol:
         return (await vol.health("m.vol")).sentence
 
 
@@ -50,7 +50,7 @@ async def with_a_conflict_copy(folder: Path) -> Path:
     for name in "ab":
         put(folder / name / "trip/x.jpg", f"edited on {name}")
         put(folder / name / "other/y.jpg", "the same")
-    async with volgraph.open(over(folder)) as vol:
+    async with volgraph.open(mirror_on(folder)) as vol:
         await vol.heal(verify=True)
         await vol.heal("/trip", resolve="source=a")
     return folder
@@ -76,20 +76,20 @@ def test_only_a_strict_check_reports_a_conflict_copy(tmp_path: Path) -> None:
         return done.returncode, done.stdout
 
     assert status("--check") == (0, "")
-    assert status("--strict") == status("--check", "--strict") == (1, f"{spec}: healthy; {WAITS}\n")
+    assert status("--strict") == status("--check", "--strict") == (1, f"{spec}: healthy; {REVIEW_NOTICE}\n")
     assert status("--strict", "--watch")[0] == 2
-    with volgraph.open_sync(over(disks)) as vol:
+    with volgraph.open_sync(mirror_on(disks)) as vol:
         vol.unlink(version(disks / "a"))
     assert status("--strict") == (0, "")
     (disks / "b").rename(disks / "unmounted")
     assert status("--strict")[0] == 1
 
 
-async def test_a_healthy_volume_says_that_a_version_waits_and_what_to_type(disks: Path) -> None:
-    async with volgraph.open(over(disks)) as vol:
+async def test_healthy_volume_reports_conflict_copy_with_listing_hint(disks: Path) -> None:
+    async with volgraph.open(mirror_on(disks)) as vol:
         health = await vol.health("m.vol")
 
-    assert (health.verdict, health.sentence) == ("healthy", f"healthy; {WAITS}")
+    assert (health.verdict, health.sentence) == ("healthy", f"healthy; {REVIEW_NOTICE}")
     assert [each.line for each in health.commands] == ["volgraph versions m.vol"], "the list comes first"
     assert node_from_json(node_as_json(health.tree)).versions == 1
 
@@ -102,50 +102,52 @@ async def test_a_healthy_volume_says_that_a_version_waits_and_what_to_type(disks
         lambda vol, name: vol.rename(name, "/trip/x-of-b.jpg"),
         lambda vol, name: vol.rmtree("/trip"),
     ],
-    ids=["removed", "taken", "renamed", "removed with its folder"],
+    ids=["removed", "taken", "renamed", "removed with its directory"],
 )
-async def test_nothing_waits_after_a_decision(disks: Path, decide: Callable[[Volume, str], Awaitable[Any]]) -> None:
-    async with volgraph.open(over(disks)) as vol:
+async def test_notice_clears_once_conflict_copy_is_removed_or_renamed(
+    disks: Path, decide: Callable[[Volume, str], Awaitable[Any]]
+) -> None:
+    async with volgraph.open(mirror_on(disks)) as vol:
         await decide(vol, version(disks / "a"))
 
         assert (await vol.health("m.vol")).sentence == "healthy"
 
 
-async def test_a_version_that_moved_to_another_folder_is_found_by_the_next_comparison(disks: Path) -> None:
-    async with volgraph.open(over(disks)) as vol:
+async def test_scrub_finds_conflict_copy_moved_to_another_directory(disks: Path) -> None:
+    async with volgraph.open(mirror_on(disks)) as vol:
         await vol.rename(version(disks / "a"), "/other/x.conflict-b-2025-12-31.jpg")
         await vol.heal(verify=True)
 
-        assert (await vol.health("m.vol")).sentence == f"healthy; {WAITS}"
+        assert (await vol.health("m.vol")).sentence == f"healthy; {REVIEW_NOTICE}"
 
 
-async def test_a_new_disk_knows_of_it_when_the_old_ones_are_lost(disks: Path) -> None:
+async def test_replacement_disk_inherits_the_conflict_copy_list(disks: Path) -> None:
     shutil.rmtree(disks / "b")
     (disks / "b").mkdir()
-    async with volgraph.open(over(disks)) as vol:
+    async with volgraph.open(mirror_on(disks)) as vol:
         await admin_of(vol.graph).accept("b")
         await vol.heal(verify=True)
     shutil.rmtree(disks / "a")
 
-    assert (await sentence(disks)).endswith(f"; {WAITS}")
+    assert (await sentence(disks)).endswith(f"; {REVIEW_NOTICE}")
 
 
-async def test_versions_of_which_no_list_tells_are_found_by_the_next_comparison(disks: Path) -> None:
+async def test_scrub_finds_unlisted_conflict_copies(disks: Path) -> None:
     for name in "ab":
         async with volgraph.open(Posix(name, directory=str(disks / name))) as vol:
             await vol.graph.top.removexattr(Call(), ROOT_LOC, KEY)
     before = await sentence(disks)
-    async with volgraph.open(over(disks)) as vol:
+    async with volgraph.open(mirror_on(disks)) as vol:
         await vol.heal(verify=True)
 
-    assert (before, await sentence(disks)) == ("healthy", f"healthy; {WAITS}")
+    assert (before, await sentence(disks)) == ("healthy", f"healthy; {REVIEW_NOTICE}")
 
 
-async def test_the_folder_is_on_record_before_the_version_has_its_name(tmp_path: Path, anyio_backend: str) -> None:
+async def test_conflict_copy_is_recorded_before_its_rename(tmp_path: Path, anyio_backend: str) -> None:
     """A healer may be killed right after any call."""
     known = []
 
-    class Watch(Translator):
+    class Recorder(Translator):
         async def rename(self, call: Call, old: Any, new: Any) -> Any:
             if is_conflict_copy(new.name):
                 found = (await self.child.getxattr(call, ROOT_LOC, None)).values
@@ -154,7 +156,7 @@ async def test_the_folder_is_on_record_before_the_version_has_its_name(tmp_path:
 
     for name in "ab":
         put(tmp_path / name / "trip/x.jpg", f"edited on {name}")
-    bricks = [Watch(f"watch-{name}", [Posix(name, directory=str(tmp_path / name))]) for name in "ab"]
+    bricks = [Recorder(f"watch-{name}", [Posix(name, directory=str(tmp_path / name))]) for name in "ab"]
     async with volgraph.open(Afr("mirror", bricks, self_heal_daemon=False)) as vol:
         await vol.heal(verify=True)
         await vol.heal(resolve="source=watch-a")
@@ -162,25 +164,25 @@ async def test_the_folder_is_on_record_before_the_version_has_its_name(tmp_path:
     assert known == [True]
 
 
-async def test_status_looks_into_no_other_folder(disks: Path) -> None:
+async def test_status_counts_conflict_copies_without_listing_directories(disks: Path) -> None:
     opened = []
 
-    class Watch(Translator):
+    class Recorder(Translator):
         async def opendir(self, call: Call, loc: Any, fd: Any) -> Any:
             opened.append(loc.gfid)
             return await self.child.opendir(call, loc, fd)
 
-    bricks = [Watch(name, [Posix(f"{name}-disk", directory=str(disks / name))]) for name in "ab"]
+    bricks = [Recorder(name, [Posix(f"{name}-disk", directory=str(disks / name))]) for name in "ab"]
     async with volgraph.open(Afr("mirror", bricks, self_heal_daemon=False)) as vol:
         trip, other = [(await vol._find(path, follow=False)).gfid for path in ("/trip", "/other")]
         opened.clear()
-        told = (await vol.health("m.vol")).sentence
+        summary = (await vol.health("m.vol")).sentence
 
-    assert told == f"healthy; {WAITS}"
+    assert summary == f"healthy; {REVIEW_NOTICE}"
     assert not {trip, other} & set(opened)
 
 
-async def test_a_list_that_is_too_long_names_folders_and_all_versions_there_are_counted(anyio_backend: str) -> None:
+async def test_overflowing_conflict_copy_list_stays_bounded_and_counts_all(anyio_backend: str) -> None:
     names = [f"{number:03}.conflict-b-2025-12-31" for number in range(100)]
     async with volgraph.open(memory_mirror()) as vol:
         (afr,) = vol.graph.find(Afr)
@@ -199,8 +201,8 @@ async def test_a_list_that_is_too_long_names_folders_and_all_versions_there_are_
         assert (await vol.health("m.vol")).tree.versions == 2
 
 
-async def test_a_heal_takes_off_the_list_what_was_removed(disks: Path) -> None:
-    async with volgraph.open(over(disks)) as vol:
+async def test_scrub_drops_removed_conflict_copies_from_the_list(disks: Path) -> None:
+    async with volgraph.open(mirror_on(disks)) as vol:
         await vol.unlink(version(disks / "a"))
         await vol.heal(verify=True)
         (afr,) = vol.graph.find(Afr)
@@ -210,12 +212,12 @@ async def test_a_heal_takes_off_the_list_what_was_removed(disks: Path) -> None:
 
 
 @pytest.mark.parametrize("raw", [b"", b"short", bytes(16), bytes(17) + b"more", bytes(16) + b"\xffshort"])
-def test_a_list_that_is_damaged_ends_where_it_makes_no_sense(raw: bytes) -> None:
+def test_decoding_conflict_copy_list_stops_at_corrupt_entry(raw: bytes) -> None:
     assert len(superblock._decode_conflict_copies(raw)) == (len(raw) >= 17 and not raw[16])
 
 
-async def test_a_disk_that_takes_no_list_ends_no_heal(tmp_path: Path, anyio_backend: str) -> None:
-    class Full(Translator):
+async def test_heal_succeeds_when_replica_cannot_store_conflict_copy_list(tmp_path: Path, anyio_backend: str) -> None:
+    class RefusesConflictList(Translator):
         async def setxattr(self, call: Call, loc: Any, values: Any, flags: int = 0) -> Any:
             if any("versions" in name for name in values):
                 raise fail(28, self.name)
@@ -224,7 +226,9 @@ async def test_a_disk_that_takes_no_list_ends_no_heal(tmp_path: Path, anyio_back
     for name in "ab":
         put(tmp_path / name / "trip/x.jpg", f"edited on {name}")
     disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
-    async with volgraph.open(Afr("mirror", [disks[0], Full("full", [disks[1]])], self_heal_daemon=False)) as vol:
+    async with volgraph.open(
+        Afr("mirror", [disks[0], RefusesConflictList("full", [disks[1]])], self_heal_daemon=False)
+    ) as vol:
         await vol.heal(verify=True)
         report = await vol.heal(resolve="source=a")
 
@@ -232,7 +236,7 @@ async def test_a_disk_that_takes_no_list_ends_no_heal(tmp_path: Path, anyio_back
         assert (await vol.health("m.vol")).tree.versions == 1
 
 
-async def test_a_mirror_of_names_alone_counts_nothing(tmp_path: Path, anyio_backend: str) -> None:
+async def test_namespace_mirror_reports_no_conflict_copies(tmp_path: Path, anyio_backend: str) -> None:
     names = Afr("names", [Memory("n1"), Memory("n2")])
     async with volgraph.open(Unify("all", (Memory("x"), Memory("y")), namespace=names)) as vol:
         await vol.write_bytes("/x.conflict-b-2025-12-31", b"")
@@ -241,14 +245,14 @@ async def test_a_mirror_of_names_alone_counts_nothing(tmp_path: Path, anyio_back
         assert (await vol.health("m.vol")).sentence == "healthy"
 
 
-def test_of_a_mirror_of_mirrors_both_levels_count_the_same_file() -> None:
+def test_nested_mirrors_count_a_conflict_copy_once() -> None:
     def mirror_status(name: str, *children: NodeStatus, count: int) -> NodeStatus:
         return NodeStatus(name, "cluster/afr", "up", is_mirror=True, children=children, versions=count)
 
     tree = mirror_status("top", mirror_status("one", count=1), count=1)
     other = attrs.evolve(tree, versions=2)
 
-    assert judge(tree, SpecWords("m.vol")).sentence == f"healthy; {WAITS}"
+    assert judge(tree, SpecWords("m.vol")).sentence == f"healthy; {REVIEW_NOTICE}"
     assert judge(other, SpecWords("m.vol")).sentence == "healthy; 2 conflict copies await review"
 
 
@@ -262,16 +266,16 @@ def test_of_a_mirror_of_mirrors_both_levels_count_the_same_file() -> None:
         (b"two\nlines.conflict-b-2025-12-31", b"two\nlines"),
     ],
 )
-def test_a_version_has_the_name_of_its_file(name: bytes, file: bytes) -> None:
+def test_original_name_is_parsed_from_conflict_copy_name(name: bytes, file: bytes) -> None:
     assert is_conflict_copy(name)
     assert file_of(name) == file
 
 
-def test_a_client_decides_about_versions_that_the_mirror_of_its_server_has_kept() -> None:
+def test_client_reports_conflict_copies_of_served_mirror() -> None:
     served = NodeStatus("mirror", "cluster/afr", "up", is_mirror=True, versions=1)
     health = judge(NodeStatus("far", "protocol/client", "up", behind=served), SpecWords("far.vol"))
 
-    assert health.sentence == f"healthy; {WAITS}"
+    assert health.sentence == f"healthy; {REVIEW_NOTICE}"
     assert health.commands[0].line == "volgraph versions far.vol"
 
 
@@ -286,18 +290,18 @@ def test_a_client_decides_about_versions_that_the_mirror_of_its_server_has_kept(
         ("watch?v=a.mp4", "watch?v=a{}.mp4"),
     ],
 )
-def test_the_name_of_a_version_tells_its_file(name: str, version: str) -> None:
+def test_conflict_copy_name_round_trips_to_original_name(name: str, version: str) -> None:
     tag = ".conflict-b-2026-01-01-2"
     kept = version_of(name.encode(), tag)
     assert (kept.decode(), is_conflict_copy(kept), file_of(kept)) == (version.format(tag), True, name.encode())
 
 
-async def test_another_version_of_a_part_is_not_read_as_rows_of_its_table(tmp_path: Path) -> None:
+async def test_parquet_dataset_reader_ignores_conflict_copy(tmp_path: Path) -> None:
     pandas = pytest.importorskip("pandas")
     for value, name in enumerate("ab"):
         (tmp_path / name / "table").mkdir(parents=True)
         pandas.DataFrame({"v": [value]}).to_parquet(tmp_path / name / "table/part-0.parquet")
-    async with volgraph.open(over(tmp_path)) as vol:
+    async with volgraph.open(mirror_on(tmp_path)) as vol:
         await vol.heal(verify=True)
         assert (await vol.heal(resolve="source=b")).clean
         assert len(await vol.listdir("/table")) == 2

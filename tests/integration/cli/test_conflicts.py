@@ -1,4 +1,4 @@
-"""Files that were changed by hand on one disk: how they are listed as conflicts, and how a person decides."""
+"""Listing and resolving conflicts between replicas that were changed separately or out of band."""
 
 import errno
 import os
@@ -40,8 +40,8 @@ def contents(brick: Path) -> dict[str, str]:
     }
 
 
-def told(report: HealReport) -> dict[str, str]:
-    """By path what is in conflict there, and why."""
+def conflict_reasons(report: HealReport) -> dict[str, str]:
+    """Return the reason for each conflict, by path."""
     return {os.fsdecode(_path(item, each.name)): each.reason for item in report.split_brain for each in item.conflicts}
 
 
@@ -51,7 +51,7 @@ def _path(item: HealItem, name: bytes) -> bytes:
 
 @pytest.fixture
 async def files(tmp_path: Path, anyio_backend: str) -> Path:
-    """Two directories that were in use before, with two names for different photos; of y even size and time agree."""
+    """Two bricks with different existing versions of x and y. Those of y have the same size and mtime."""
     put(tmp_path / "a/photos/x", "older, and longer", 1_000)
     put(tmp_path / "b/photos/x", "newer", 2_000)
     put(tmp_path / "a/photos/y", "y of a", 3_000)
@@ -65,7 +65,7 @@ async def files(tmp_path: Path, anyio_backend: str) -> Path:
     return tmp_path
 
 
-async def test_a_conflict_is_listed_with_every_version(files: Path) -> None:
+async def test_conflict_is_listed_with_every_version(files: Path) -> None:
     async with mirrored(files) as vol:
         report = await vol.pending("/photos/x")
 
@@ -76,7 +76,7 @@ async def test_a_conflict_is_listed_with_every_version(files: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("rule", "kept", "beside"),
+    ("rule", "kept", "loser"),
     [
         ("source=a", "older, and longer", "b"),
         ("largest", "older, and longer", "b"),
@@ -84,49 +84,49 @@ async def test_a_conflict_is_listed_with_every_version(files: Path) -> None:
         ("source=b", "newer", "a"),
     ],
 )
-async def test_a_rule_decides_and_what_loses_is_kept_beside(files: Path, rule: str, kept: str, beside: str) -> None:
+async def test_resolve_rule_picks_winner_and_saves_conflict_copy(files: Path, rule: str, kept: str, loser: str) -> None:
     async with mirrored(files) as vol:
         report = await vol.heal("/photos/x", resolve=rule)
         left = await vol.pending()
 
     found = contents(files / "a")
-    (other,) = (name for name in found if name.startswith(f"photos/x.conflict-{beside}-"))
+    (other,) = (name for name in found if name.startswith(f"photos/x.conflict-{loser}-"))
     assert found["photos/x"] == kept
     assert {found["photos/x"], found[other]} == {"older, and longer", "newer"}
     assert {**found, "photos/y": ""} == {**contents(files / "b"), "photos/y": ""}
     assert report.clean
-    assert list(told(left)) == ["/photos/y"]  # no decision was made about this one
+    assert list(conflict_reasons(left)) == ["/photos/y"]  # it was not resolved
 
 
-async def test_a_path_that_leads_over_a_symlink_is_decided_too(files: Path) -> None:
+async def test_resolve_follows_symlinks_in_its_path(files: Path) -> None:
     async with mirrored(files) as vol:
         await vol.symlink("photos", "/link")
-        undecided = await vol.heal("/link/x")
+        unresolved = await vol.heal("/link/x")
         report = await vol.heal("/link/x", resolve="newest")
 
-    assert told(undecided) == {"/photos/x": "the versions differ"}
+    assert conflict_reasons(unresolved) == {"/photos/x": "the versions differ"}
     assert report.clean
     assert contents(files / "a")["photos/x"] == "newer"
 
 
-async def test_discard_keeps_nothing_beside(files: Path) -> None:
+async def test_resolve_with_discard_saves_no_conflict_copy(files: Path) -> None:
     async with mirrored(files) as vol:
         await vol.heal(resolve="source=b", discard=True)
 
     assert contents(files / "a") == contents(files / "b") == {"photos/x": "newer", "photos/y": "y of b"}
 
 
-async def test_a_tie_stays_in_conflict_and_says_so(files: Path) -> None:
+async def test_tied_resolve_rule_leaves_conflict_and_reports_why(files: Path) -> None:
     async with mirrored(files) as vol:
         newest = await vol.heal(resolve="newest")
         largest = await vol.heal(resolve="largest")
 
-    assert told(newest) == {"/photos/y": "the versions differ; the versions have the same mtime"}
-    assert told(largest) == {"/photos/y": "the versions differ; the versions have the same size"}
+    assert conflict_reasons(newest) == {"/photos/y": "the versions differ; the versions have the same mtime"}
+    assert conflict_reasons(largest) == {"/photos/y": "the versions differ; the versions have the same size"}
 
 
 @pytest.mark.parametrize("rule", ["b", "", "none", "source=", "source=c", "oldest"])
-async def test_a_rule_that_decides_nothing_is_refused_before_anything_is_done(files: Path, rule: str) -> None:
+async def test_invalid_resolve_rule_is_refused_without_changes(files: Path, rule: str) -> None:
     async with mirrored(files) as vol:
         with pytest.raises(OSError, match="source=CHILD, newest, largest or majority; the children are a, b"):
             await vol.heal(resolve=rule)
@@ -136,10 +136,8 @@ async def test_a_rule_that_decides_nothing_is_refused_before_anything_is_done(fi
     assert contents(files / "b")["photos/x"] == "newer"
 
 
-async def test_of_a_name_with_different_objects_a_person_says_which_one_counts(
-    tmp_path: Path, anyio_backend: str
-) -> None:
-    """It cannot be looked up; and what is beside it in the directory is not decided with it."""
+async def test_resolving_entry_conflict_leaves_sibling_conflicts_alone(tmp_path: Path, anyio_backend: str) -> None:
+    """The entry is a file on one replica and a directory on the other, so it cannot be looked up."""
     put(tmp_path / "a/photos/x", "a file")
     put(tmp_path / "b/photos/x/inside", "of a directory")
     put(tmp_path / "a/photos/other/inside", "of a directory")
@@ -152,10 +150,10 @@ async def test_of_a_name_with_different_objects_a_person_says_which_one_counts(
         after = await vol.pending()
         inside = await vol.read_bytes("/photos/x/inside")
 
-    assert set(told(before)) == {"/photos/x", "/photos/other"}
-    assert set(told(only)) == {"/photos/x"}
+    assert set(conflict_reasons(before)) == {"/photos/x", "/photos/other"}
+    assert set(conflict_reasons(only)) == {"/photos/x"}
     assert done.clean
-    assert set(told(after)) == {"/photos/other"}
+    assert set(conflict_reasons(after)) == {"/photos/other"}
     assert inside == b"of a directory"
     assert {name.partition(".conflict-a-")[0]: text for name, text in contents(tmp_path / "b").items()} == {
         "photos/x": "a file",
@@ -164,7 +162,7 @@ async def test_of_a_name_with_different_objects_a_person_says_which_one_counts(
     }
 
 
-async def test_owners_in_conflict_are_listed_until_a_person_decides(tmp_path: Path, anyio_backend: str) -> None:
+async def test_mode_conflict_is_listed_until_resolved(tmp_path: Path, anyio_backend: str) -> None:
     for name, mode in (("a", 0o600), ("b", 0o640)):
         put(tmp_path / name / "d/x", "equal")
         (tmp_path / name / "d/x").chmod(mode)
@@ -173,13 +171,13 @@ async def test_owners_in_conflict_are_listed_until_a_person_decides(tmp_path: Pa
         verified = await vol.heal(verify=True)
         waiting = await vol.health()
         before = await vol.pending()
-        decided = await vol.heal("/d", resolve="source=b")
+        resolved = await vol.heal("/d", resolve="source=b")
         healthy = await vol.health()
 
     assert (waiting.sentence, healthy.sentence) == ("1 conflict", "healthy")
     why = {"/d/x": "its mode is 600 on a, 640 on b"}
-    assert told(verified) == told(before) == why
-    assert decided.clean
+    assert conflict_reasons(verified) == conflict_reasons(before) == why
+    assert resolved.clean
     assert {(tmp_path / name / "d/x").stat().st_mode & 0o777 for name in "ab"} == {0o640}
     assert contents(tmp_path / "a") == contents(tmp_path / "b") == {"d/new": "something that is healed", "d/x": "equal"}
 
@@ -192,22 +190,22 @@ async def test_owners_in_conflict_are_listed_until_a_person_decides(tmp_path: Pa
     ],
     ids=["mode", "xattr"],
 )
-async def test_attributes_that_were_changed_on_each_copy_alone_are_named(tmp_path: Path, change, why: str) -> None:
+async def test_metadata_conflict_names_the_differing_attribute(tmp_path: Path, change, why: str) -> None:
     for name in "ab":
         (tmp_path / name).mkdir()
     async with mirrored(tmp_path) as vol:
         await vol.mkdir("/out")
-    for away, mode in (("b", 0o700), ("a", 0o777)):
-        (tmp_path / away).rename(tmp_path / "away")
+    for offline, mode in (("b", 0o700), ("a", 0o777)):
+        (tmp_path / offline).rename(tmp_path / "away")
         async with mirrored(tmp_path) as vol:
             await change(vol, mode)
-        (tmp_path / "away").rename(tmp_path / away)
+        (tmp_path / "away").rename(tmp_path / offline)
 
     async with mirrored(tmp_path) as vol:
-        assert told(await vol.pending()) == told(await vol.heal()) == {"/out": why}
+        assert conflict_reasons(await vol.pending()) == conflict_reasons(await vol.heal()) == {"/out": why}
 
 
-async def test_a_majority_counts_and_the_flipped_byte_is_kept_beside(tmp_path: Path, anyio_backend: str) -> None:
+async def test_majority_rule_repairs_bit_rot_and_saves_conflict_copy(tmp_path: Path, anyio_backend: str) -> None:
     for name in "abc":
         (tmp_path / name).mkdir()
     async with mirrored(tmp_path, *"abc") as vol:
@@ -222,7 +220,7 @@ async def test_a_majority_counts_and_the_flipped_byte_is_kept_beside(tmp_path: P
         resolved = await vol.heal(resolve="majority")
 
     assert plain.clean
-    assert told(verified) == {"/x": "the versions differ, b alone"}
+    assert conflict_reasons(verified) == {"/x": "the versions differ, b alone"}
     assert resolved.clean
     for name in "abc":
         found = contents(tmp_path / name)
@@ -230,7 +228,7 @@ async def test_a_majority_counts_and_the_flipped_byte_is_kept_beside(tmp_path: P
         assert list(found.values()) == ["phot0"]
 
 
-async def test_progress_is_told_what_came_of_each_step(files: Path) -> None:
+async def test_heal_progress_callback_gets_report_for_each_step(files: Path) -> None:
     steps: list[int] = []
     async with mirrored(files) as vol:
         await vol.heal("/photos", resolve="newest", progress=lambda report: steps.append(len(report.items)))
@@ -239,7 +237,7 @@ async def test_progress_is_told_what_came_of_each_step(files: Path) -> None:
     assert any(steps)
 
 
-async def test_a_mirror_under_another_name_has_no_conflict_and_keeps_the_ids_of_the_first(tmp_path: Path) -> None:
+async def test_opening_bricks_under_another_mirror_name_preserves_original_membership(tmp_path: Path) -> None:
     for copy in "ab":
         (tmp_path / copy).mkdir()
     for name in ("sales", "mirror"):
@@ -254,7 +252,7 @@ async def test_a_mirror_under_another_name_has_no_conflict_and_keeps_the_ids_of_
 
 
 @pytest.mark.parametrize("compared", ["/", "/latest"])
-async def test_symlinks_with_different_targets_are_counted_listed_and_decided(tmp_path: Path, compared: str) -> None:
+async def test_symlink_target_conflict_is_counted_listed_and_resolved(tmp_path: Path, compared: str) -> None:
     for name in "ab":
         (tmp_path / name).mkdir()
     async with mirrored(tmp_path) as vol:
@@ -263,16 +261,16 @@ async def test_symlinks_with_different_targets_are_counted_listed_and_decided(tm
             (tmp_path / name / "latest").symlink_to(target)
         conflict = {"/latest": "the copies have different targets"}
 
-        assert told(await vol.heal(compared, verify=True)) == conflict
+        assert conflict_reasons(await vol.heal(compared, verify=True)) == conflict
         assert (await health_of(vol.graph)).sentence == "1 conflict"
-        assert told(await vol.pending()) == conflict
+        assert conflict_reasons(await vol.pending()) == conflict
         assert (await vol.heal("/latest", resolve="source=b")).clean
         assert [os.readlink(tmp_path / name / "latest") for name in "ab"] == ["2025", "2025"]
         assert [os.readlink(kept) for kept in (tmp_path / "b").glob("latest.conflict-a-*")] == ["2024"]
         assert (await health_of(vol.graph)).verdict == "healthy"
 
 
-async def test_status_counts_each_name_in_conflict_of_one_directory(tmp_path: Path) -> None:
+async def test_status_counts_each_conflicting_entry_of_a_directory(tmp_path: Path) -> None:
     for name in "ab":
         (tmp_path / name).mkdir()
     async with mirrored(tmp_path) as vol:
@@ -283,12 +281,12 @@ async def test_status_counts_each_name_in_conflict_of_one_directory(tmp_path: Pa
         (tmp_path / "a" / old).rename(tmp_path / "a" / new)
 
     async with mirrored(tmp_path) as vol:
-        assert len(told(await vol.heal(verify=True))) == 3
+        assert len(conflict_reasons(await vol.heal(verify=True))) == 3
         assert (await health_of(vol.graph)).sentence == "3 conflicts"
 
 
 @pytest.mark.parametrize("error", [ValueError("mine"), BrokenPipeError(32, "mine")], ids=repr)
-async def test_an_error_of_the_progress_function_ends_the_heal_and_is_the_callers(error: Exception) -> None:
+async def test_progress_callback_error_aborts_heal_and_propagates(error: Exception) -> None:
     def progress(report: object) -> None:
         raise error
 

@@ -39,7 +39,7 @@ def on_a_terminal(*words: str) -> bytes:
     return shown
 
 
-def test_several_go_into_a_directory_and_into_nothing_else(run: Runner, tmp_path: Path) -> None:
+def test_cp_of_several_sources_requires_a_target_directory(run: Runner, tmp_path: Path) -> None:
     for name in ("one", "two"):
         (tmp_path / name).write_text(name)
     os.mkdir("out")
@@ -57,7 +57,7 @@ def test_several_go_into_a_directory_and_into_nothing_else(run: Runner, tmp_path
     assert run("cp", "m.vol:/d/one", "m.vol:/d/two", "one") == (1, "", "volgraph: one: Not a directory\n")
 
 
-def test_what_fails_in_the_middle_is_named_and_the_rest_is_copied(run: Runner, tmp_path: Path) -> None:
+def test_cp_reports_failed_paths_and_copies_the_rest(run: Runner, tmp_path: Path) -> None:
     for name in ("a", "b", "c"):
         (tmp_path / "t" / name).mkdir(parents=True)
         (tmp_path / "t" / name / "f").write_text(name)
@@ -69,7 +69,7 @@ def test_what_fails_in_the_middle_is_named_and_the_rest_is_copied(run: Runner, t
     assert run("cat", "m.vol:/t/a/f", "m.vol:/t/c/f") == (0, "ac", "")
 
 
-def test_what_is_neither_file_nor_directory_is_copied_with_r_only(run: Runner) -> None:
+def test_cp_of_fifo_requires_recursive_flag(run: Runner) -> None:
     os.mkfifo("fifo")
 
     assert run("cp", "fifo", "m.vol:/") == (1, "", "volgraph: fifo: Not a file (use cp -r)\n")
@@ -77,7 +77,7 @@ def test_what_is_neither_file_nor_directory_is_copied_with_r_only(run: Runner) -
     assert run("ls", "-l", "m.vol:/")[1].startswith("prw")
 
 
-def test_a_directory_goes_not_into_its_own_brick_nor_the_brick_into_itself(run: Runner, tmp_path: Path) -> None:
+def test_cp_between_volume_and_its_own_brick_is_refused(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "brick/d").mkdir()
     complaint = ": Is a brick of the volume, or is inside one\n"
 
@@ -94,7 +94,7 @@ def test_progress_is_shown_on_a_terminal_only(run: Runner, tmp_path: Path) -> No
     assert run("cp", "long", "m.vol:/again") == (0, "", "")
 
 
-def test_a_directory_has_a_total_and_a_summary(run: Runner, tmp_path: Path) -> None:
+def test_cp_prints_total_size_and_summary(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "t/d").mkdir(parents=True)
     (tmp_path / "t/one").write_bytes(b"1" * 3000)
     (tmp_path / "t/d/two").write_bytes(b"2" * 4000)
@@ -108,7 +108,7 @@ def test_a_directory_has_a_total_and_a_summary(run: Runner, tmp_path: Path) -> N
     assert re.search(r"\ncopied 1 file, .*; 1 failed\n$", error)
 
 
-def test_a_spec_with_a_colon_alone_is_its_root(run: Runner) -> None:
+def test_spec_with_bare_colon_means_the_volume_root(run: Runner) -> None:
     Path("letter").write_text("text")
 
     assert run("cp", "letter", "m.vol:") == (0, "", "")
@@ -119,7 +119,7 @@ def test_a_spec_with_a_colon_alone_is_its_root(run: Runner) -> None:
     assert os.listdir("m.vol:") == ["letter"]
 
 
-def test_a_copy_of_a_volume_is_the_same_as_its_brick(run: Runner, tmp_path: Path) -> None:
+def test_recursive_cp_preserves_hard_links(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "t").mkdir()
     (tmp_path / "t/f").write_text("x")
     os.link(tmp_path / "t/f", tmp_path / "t/g")
@@ -142,7 +142,7 @@ def links(run: Runner, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("links")
-def test_symlinks_that_are_named_are_copied_as_symlinks_also_a_second_time(run: Runner) -> None:
+def test_recursive_cp_copies_symlink_arguments_as_symlinks_repeatably(run: Runner) -> None:
     os.mkdir("out")
     assert run("cp", "-r", *LINKS, "m.vol:/") == (0, "", "")
     assert run("cp", "-r", *(f"m.vol:/{name}" for name in LINKS), "out") == (0, "", "")
@@ -151,7 +151,7 @@ def test_symlinks_that_are_named_are_copied_as_symlinks_also_a_second_time(run: 
 
 @pytest.mark.usefixtures("links")
 @pytest.mark.parametrize("end", ["/", "/."])
-def test_a_slash_follows_a_symlink(run: Runner, end: str) -> None:
+def test_cp_follows_symlink_with_trailing_slash(run: Runner, end: str) -> None:
     assert run("cp", "-r", f"latest{end}", "m.vol:/in") == (0, "", "")
     assert run("cp", "-r", f"m.vol:/latest{end}", "out") == (0, "", "")
     assert not os.path.islink("brick/in")
@@ -160,7 +160,7 @@ def test_a_slash_follows_a_symlink(run: Runner, end: str) -> None:
 
 
 @pytest.mark.usefixtures("links")
-def test_without_r_a_symlink_is_followed_but_one_copy_gives_its_version_of_it(run: Runner) -> None:
+def test_plain_cp_follows_symlinks_unless_reading_one_replica(run: Runner) -> None:
     assert run("cp", "m.vol:/cover", "file") == (0, "", "")
     assert not os.path.islink("file")
     refused = "volgraph: m.vol:/dangling: Is a dangling symlink (use cp -r)\n"
@@ -173,7 +173,7 @@ def test_without_r_a_symlink_is_followed_but_one_copy_gives_its_version_of_it(ru
 
 @pytest.mark.usefixtures("links")
 @pytest.mark.parametrize("goal", ["/", "/trip/1.jpg"])
-def test_a_symlink_replaces_neither_itself_nor_its_file(run: Runner, goal: str) -> None:
+def test_cp_refuses_symlink_onto_itself_or_its_target(run: Runner, goal: str) -> None:
     refused = "volgraph: m.vol:/cover: Cannot be copied onto or into itself\n"
     assert run("cp", "-r", "m.vol:/cover", f"m.vol:{goal}") == (1, "", refused)
     assert run("cat", "m.vol:/cover") == (0, "one", "")

@@ -1,4 +1,4 @@
-"""A person takes one disk of a mirror out, while programs use the other one."""
+"""Ejecting one disk of a volume while clients use the others."""
 
 import errno
 import os
@@ -19,7 +19,7 @@ from volgraph.translators import Afr, Posix
 pytestmark = pytest.mark.anyio
 
 
-async def test_work_goes_on_and_the_disk_gets_what_it_missed(tmp_path: Path) -> None:
+async def test_writes_continue_during_eject_and_are_healed_after_undo(tmp_path: Path) -> None:
     spec = write_mirror_spec(tmp_path)
     async with volgraph.open(spec) as vol:
         async with vol.open("/open", "wb") as file:
@@ -34,7 +34,7 @@ async def test_work_goes_on_and_the_disk_gets_what_it_missed(tmp_path: Path) -> 
         assert (tmp_path / "b" / "open").read_bytes() == b"before, after"
 
 
-async def test_the_last_whole_copy_stays(tmp_path: Path) -> None:
+async def test_eject_refuses_last_up_to_date_replica(tmp_path: Path) -> None:
     a, b = (Posix(name, directory=str(tmp_path / name)) for name in "ab")
     for name in "ab":
         (tmp_path / name).mkdir()
@@ -53,7 +53,7 @@ async def test_the_last_whole_copy_stays(tmp_path: Path) -> None:
         assert await vol.read_bytes("/new") == b"only on b"
 
 
-async def test_only_a_disk_of_this_machine_can_be_ejected(tmp_path: Path) -> None:
+async def test_eject_refuses_diskless_or_unknown_replica(tmp_path: Path) -> None:
     async with Graph(memory_mirror()) as graph:
         with pytest.raises(OSError, match="b has no disk on this machine"):
             await admin_of(graph).eject("b")
@@ -61,19 +61,19 @@ async def test_only_a_disk_of_this_machine_can_be_ejected(tmp_path: Path) -> Non
             await admin_of(graph).eject("c")
 
 
-def test_the_command_says_once_that_the_copy_goes(tmp_path: Path) -> None:
-    told = command("eject", write_mirror_spec(tmp_path), "b")
+def test_eject_command_confirms_without_warnings(tmp_path: Path) -> None:
+    result = command("eject", write_mirror_spec(tmp_path), "b")
 
-    assert (told.returncode, told.stderr) == (0, "")
-    assert told.stdout.startswith("b is ejected")
+    assert (result.returncode, result.stderr) == (0, "")
+    assert result.stdout.startswith("b is ejected")
 
 
-def test_the_program_that_has_the_disks_lets_go_and_others_come_in_by_the_other_one(tmp_path: Path) -> None:
+def test_owner_releases_ejected_disk_and_keeps_serving_clients(tmp_path: Path) -> None:
     spec = write_mirror_spec(tmp_path)
     with program(spec) as owner, volgraph.open_sync(spec) as vol:
-        told = command("eject", spec, "a")
-        assert told.stdout.startswith("a is ejected"), told
-        assert f"volgraph eject --undo {spec} a" in told.stdout
+        result = command("eject", spec, "a")
+        assert result.stdout.startswith("a is ejected"), result
+        assert f"volgraph eject --undo {spec} a" in result.stdout
         held = set[str]()
         for file in os.scandir(f"/proc/{owner.pid}/fd"):
             with suppress(FileNotFoundError):  # it was just closed
@@ -86,7 +86,7 @@ def test_the_program_that_has_the_disks_lets_go_and_others_come_in_by_the_other_
         assert command("eject", "--undo", spec, "a").stdout == "a is in use again\n"
 
 
-def test_other_programs_are_told_why_a_file_of_a_pool_cannot_be_reached(tmp_path: Path) -> None:
+def test_read_from_ejected_pool_disk_reports_the_cause(tmp_path: Path) -> None:
     spec = Path(write_mirror_spec(tmp_path))
     (tmp_path / "names").mkdir()
     names = "volume names\n  type storage/posix\n  option directory names\nend-volume\n"
@@ -94,13 +94,13 @@ def test_other_programs_are_told_why_a_file_of_a_pool_cannot_be_reached(tmp_path
     with program(str(spec)):
         disk = "a" if (tmp_path / "a/hello").exists() else "b"
         assert command("eject", str(spec), disk).returncode == 0
-        told = command("cat", f"{spec}:/hello").stderr
+        result = command("cat", f"{spec}:/hello").stderr
 
-    assert f"({disk}: ejected" in told
+    assert f"({disk}: ejected" in result
 
 
-def test_a_disk_that_a_command_has_used_is_taken_back(tmp_path: Path) -> None:
-    """With the other disk lost, no command reaches the program. It would go on without what they write."""
+def test_owner_reclaims_ejected_disk_that_a_command_wrote_to(tmp_path: Path) -> None:
+    """With the other disk lost, commands cannot reach the owner, which would otherwise miss their writes."""
     spec = write_mirror_spec(tmp_path)
     with program(spec) as owner:
         owner.tell("vol.write_bytes('/f', b'old')")

@@ -34,7 +34,7 @@ def volgraph(*arguments: str, site: Path | None = None) -> subprocess.CompletedP
     return command_process(*arguments, PYTHONPATH=os.pathsep.join(paths))
 
 
-def test_an_installed_type_is_used_by_its_name(installed: Path, tmp_path: Path) -> None:
+def test_spec_finds_installed_plugin_by_type_name(installed: Path, tmp_path: Path) -> None:
     (tmp_path / "brick").mkdir()
     spec = tmp_path / "meter.vol"
     spec.write_text(SPEC.format(directory=tmp_path / "brick"))
@@ -50,7 +50,7 @@ def test_an_installed_type_is_used_by_its_name(installed: Path, tmp_path: Path) 
     assert "readv" in explained.stdout
 
 
-def test_without_the_package_the_type_is_unknown_and_located(tmp_path: Path) -> None:
+def test_uninstalled_plugin_type_error_has_location_and_hints(tmp_path: Path) -> None:
     spec = tmp_path / "meter.vol"
     spec.write_text(SPEC.format(directory=tmp_path))
     refused = volgraph("check", str(spec))
@@ -58,11 +58,11 @@ def test_without_the_package_the_type_is_unknown_and_located(tmp_path: Path) -> 
     assert refused.returncode == 1
     assert f"{spec}:7:8: unknown type 'features/meter'" in refused.stderr
     assert "did you mean" not in refused.stderr
-    for way in ("--plugin MODULE:CLASS", "types={TYPE: CLASS}", "entry point"):
-        assert way in refused.stderr
+    for hint in ("--plugin MODULE:CLASS", "types={TYPE: CLASS}", "entry point"):
+        assert hint in refused.stderr
 
 
-def test_a_type_that_two_packages_declare_is_an_error_where_it_is_used_alone(installed: Path, tmp_path: Path) -> None:
+def test_type_declared_by_two_packages_fails_only_when_used(installed: Path, tmp_path: Path) -> None:
     record = installed / "other-1.dist-info"
     record.mkdir()
     (record / "METADATA").write_text("Metadata-Version: 2.1\nName: other\nVersion: 1\n")
@@ -77,9 +77,7 @@ def test_a_type_that_two_packages_declare_is_an_error_where_it_is_used_alone(ins
     assert (listed.returncode, listed.stderr) == (0, "")
 
 
-def test_a_plugin_that_takes_the_name_of_a_built_in_type_is_not_used_and_check_says_so(
-    installed: Path, tmp_path: Path
-) -> None:
+def test_builtin_type_shadows_plugin_with_a_warning(installed: Path, tmp_path: Path) -> None:
     record = installed / "other-1.dist-info"
     record.mkdir()
     (record / "METADATA").write_text("Metadata-Version: 2.1\nName: other\nVersion: 1\n")
@@ -97,7 +95,7 @@ def test_a_plugin_that_takes_the_name_of_a_built_in_type_is_not_used_and_check_s
 
 
 @pytest.mark.parametrize("name", ["features/cipher", "features/follow", "features/trash"])
-def test_a_plugin_keeps_a_name_that_a_later_built_in_type_has_and_check_says_so(name, installed, tmp_path):
+def test_plugin_shadows_newer_builtin_type_with_a_warning(name, installed, tmp_path):
     record = installed / "other-1.dist-info"
     record.mkdir()
     (record / "METADATA").write_text("Metadata-Version: 2.1\nName: other\nVersion: 1\n")

@@ -1,5 +1,7 @@
-"""Every command with wrong input: it prints one line that says why, or the diagnosis of a broken spec. The status is 1
-or 2, without a traceback, and nothing goes to standard output."""
+"""On bad input, every command prints a one-line error or a spec diagnostic.
+
+It exits with 1 or 2, without a traceback and without writing to stdout.
+"""
 
 import os
 import re
@@ -57,7 +59,7 @@ DIAGNOSIS = re.compile(r"\S+\.vol:\d+:\d+: .*")
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "brick").mkdir()
     (tmp_path / "mnt").mkdir()
@@ -66,7 +68,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def run(folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
+def run(workdir: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
     def call(command: str, spec: str, *more: str) -> tuple[int, str, str]:
         status = main([command, *more, *(each.format(spec=spec) for each in COMMANDS[command])])
         return status, *capsys.readouterr()
@@ -79,62 +81,62 @@ def one_line(error: str) -> bool:
     return re.fullmatch(r"volgraph.*\n(hint: .*\n)*", error) is not None
 
 
-def test_the_table_has_every_command(run: Runner, capsys: pytest.CaptureFixture[str]) -> None:
+def test_error_case_table_covers_every_command(run: Runner, capsys: pytest.CaptureFixture[str]) -> None:
     main(["--help"])
 
     assert set(re.findall(r"^  ([a-z]+)\s", capsys.readouterr().out, re.MULTILINE)) == {*COMMANDS, *OTHERS}
 
 
-def test_help_is_a_word_too(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_command_matches_help_flag(capsys: pytest.CaptureFixture[str]) -> None:
     for word, option in ((["help"], ["--help"]), (["help", "heal"], ["heal", "--help"])):
         assert main(word) == 0
-        told = capsys.readouterr().out
-        assert told.startswith("usage: volgraph")
+        usage = capsys.readouterr().out
+        assert usage.startswith("usage: volgraph")
         assert main(option) == 0
-        assert capsys.readouterr().out == told
+        assert capsys.readouterr().out == usage
     assert main(["help", "stauts"]) == 2
     assert "did you mean status?" in capsys.readouterr().err
 
 
-def test_a_slip_is_one_line_that_names_what_was_meant(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    def told(*words: str) -> tuple[int, str]:
+def test_common_typos_get_error_with_suggested_spelling(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def outcome(*words: str) -> tuple[int, str]:
         return main(words), capsys.readouterr().err.removeprefix("volgraph: ")
 
-    assert told("stauts", "good.vol") == (
+    assert outcome("stauts", "good.vol") == (
         2,
         "unknown command 'stauts': did you mean status? (see volgraph --help)\n",
     )
-    assert told("ls", "good.vol/d/e") == (1, "good.vol/d/e: Not a directory (did you mean good.vol:/d/e?)\n")
-    assert told("cat", "good.vol/f") == (2, "good.vol/f is not a path in a volume\nhint: write good.vol:/f\n")
-    assert told("cp", "f", "good.vol/d")[1].startswith(
+    assert outcome("ls", "good.vol/d/e") == (1, "good.vol/d/e: Not a directory (did you mean good.vol:/d/e?)\n")
+    assert outcome("cat", "good.vol/f") == (2, "good.vol/f is not a path in a volume\nhint: write good.vol:/f\n")
+    assert outcome("cp", "f", "good.vol/d")[1].startswith(
         "both are local paths\nhint: write one of them as good.vol:/d, or"
     )
-    assert "as gluster://nas/photos:/f, or" in told("cp", "f", "gluster://nas/photos/f")[1]
-    assert told("cat", "gluster://nas/photos/d/f")[1].endswith("write gluster://nas/photos:/d/f\n")
-    assert told("umount", "mnt") == (1, "mnt: nothing is mounted here\n")
-    assert told("cp", "good.vol:/f", "good.vol:d") == (
+    assert "as gluster://nas/photos:/f, or" in outcome("cp", "f", "gluster://nas/photos/f")[1]
+    assert outcome("cat", "gluster://nas/photos/d/f")[1].endswith("write gluster://nas/photos:/d/f\n")
+    assert outcome("umount", "mnt") == (1, "mnt: nothing is mounted here\n")
+    assert outcome("cp", "good.vol:/f", "good.vol:d") == (
         2,
         "good.vol:d is ambiguous\nhint: write good.vol:/d for a path in the volume, or ./good.vol:d for a local file\n",
     )
-    spec = (folder / "good.vol").read_bytes()
-    assert told("cp", "good.vol:/f", "good.vol") == (
+    spec = (workdir / "good.vol").read_bytes()
+    assert outcome("cp", "good.vol:/f", "good.vol") == (
         2,
         "good.vol is ambiguous\nhint: write good.vol:/ for a path in the volume, or ./good.vol for a local file\n",
     )
-    assert (folder / "good.vol").read_bytes() == spec
-    assert told("cp", "f", "good.vol")[1].startswith(
+    assert (workdir / "good.vol").read_bytes() == spec
+    assert outcome("cp", "f", "good.vol")[1].startswith(
         "both are local paths\nhint: write one of them as good.vol:/, or use"
     )
-    assert told("mkdir", "good.vol:d") == (2, "good.vol:d is not a path in a volume\nhint: write good.vol:/d\n")
+    assert outcome("mkdir", "good.vol:d") == (2, "good.vol:d is not a path in a volume\nhint: write good.vol:/d\n")
     for command in ("eject", "drain", "mount"):
-        assert told(command, "b", "good.vol") == (
+        assert outcome(command, "b", "good.vol") == (
             2,
             f"{command}: the spec comes first\nhint: run: volgraph {command} good.vol b\n",
         )
 
 
 @pytest.mark.parametrize(
-    ("words", "meant"),
+    ("words", "expected"),
     [
         ("heal --acept b good.vol", "unknown option --acept: did you mean --accept?"),
         ("heal -accept b good.vol", "unknown option -accept: did you mean --accept?"),
@@ -148,20 +150,22 @@ def test_a_slip_is_one_line_that_names_what_was_meant(folder: Path, capsys: pyte
         ("--versoin", "unknown option --versoin: did you mean --version?"),
     ],
 )
-def test_a_mistyped_option_is_named_and_no_other_word_is_blamed(
-    folder: Path, capsys: pytest.CaptureFixture[str], words: str, meant: str
+def test_usage_error_names_only_the_mistyped_argument(
+    workdir: Path, capsys: pytest.CaptureFixture[str], words: str, expected: str
 ) -> None:
-    (folder / "-x.jpg").write_text("")
-    (folder / "-x").write_text("")
+    (workdir / "-x.jpg").write_text("")
+    (workdir / "-x").write_text("")
     status, error = main(words.split()), capsys.readouterr().err
     command = "" if words.startswith("--") else f" {words.split()[0]}"
 
-    assert status == (2 if meant else 0)
-    assert error == (f"volgraph{command}: {meant} (see volgraph{command} --help)\n" if meant else "")
+    assert status == (2 if expected else 0)
+    assert error == (f"volgraph{command}: {expected} (see volgraph{command} --help)\n" if expected else "")
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_each_command_names_an_option_that_was_mistyped(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_command_suggests_correction_for_mistyped_option(
+    command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main([command, "--hlep", "x"]) == 2
     assert capsys.readouterr().err.startswith(f"volgraph {command}: unknown option --hlep: did you mean --help? (")
 
@@ -180,10 +184,10 @@ def without_root() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_spec_that_cannot_be_read(command: str, run: Runner, folder: Path) -> None:
-    (folder / "directory").mkdir()
-    (folder / "secret.vol").write_text("")
-    (folder / "secret.vol").chmod(0)
+def test_unreadable_spec_exits_1_with_the_reason(command: str, run: Runner, workdir: Path) -> None:
+    (workdir / "directory").mkdir()
+    (workdir / "secret.vol").write_text("")
+    (workdir / "secret.vol").chmod(0)
 
     assert run(command, "absent.vol") == (1, "", "volgraph: absent.vol: No such spec\n")
     assert run(command, "god.vol") == (1, "", "volgraph: god.vol: No such spec (is good.vol meant?)\n")
@@ -204,14 +208,14 @@ def test_a_spec_that_cannot_be_read(command: str, run: Runner, folder: Path) -> 
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_spec_that_is_none(command: str, run: Runner, folder: Path) -> None:
+def test_unparsable_spec_exits_1_with_short_diagnostic(command: str, run: Runner, workdir: Path) -> None:
     for name, data in (
         ("binary", bytes(range(256))),
         ("empty", b""),
         ("words", b"not a spec"),
         ("noise", b"\xff" * 99),
     ):
-        (folder / f"{name}.vol").write_bytes(data)
+        (workdir / f"{name}.vol").write_bytes(data)
         status, out, error = run(command, f"{name}.vol")
 
         assert (status, out) == (1, "")
@@ -220,8 +224,8 @@ def test_a_spec_that_is_none(command: str, run: Runner, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_wrong_command_line(command: str, run: Runner) -> None:
-    for more, said in (
+def test_invalid_option_exits_2_with_one_line(command: str, run: Runner) -> None:
+    for more, expected in (
         (("--no-such-option",), "--no-such-option"),
         (("--set", "dir"), "--set dir\nhint: write NAME=VALUE"),
         (("--set", "=x"), "--set =...\nhint: write NAME=VALUE"),
@@ -233,11 +237,11 @@ def test_a_wrong_command_line(command: str, run: Runner) -> None:
         status, out, error = run(command, "good.vol", *more)
 
         assert (status, out, one_line(error)) == (2, "", True), error
-        assert said in error
+        assert expected in error
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_another_top_that_is_not_there(command: str, run: Runner) -> None:
+def test_unknown_top_volume_is_reported(command: str, run: Runner) -> None:
     status, out, error = run(command, "good.vol", "--top", "nowhere")
 
     assert (status, out) == (1, "")
@@ -245,26 +249,26 @@ def test_another_top_that_is_not_there(command: str, run: Runner) -> None:
 
 
 @pytest.mark.parametrize("command", OPENING)
-def test_a_brick_without_its_directory(command: str, run: Runner, folder: Path) -> None:
-    (folder / "brick").rmdir()
+def test_missing_brick_directory_is_reported_with_mkdir_hint(command: str, run: Runner, workdir: Path) -> None:
+    (workdir / "brick").rmdir()
     status, out, error = run(command, "good.vol")
 
     assert (status, out, one_line(error)) == (1, "", True), error
-    assert f"{folder}/brick: No such file or directory (option directory of volume p, line 3 of good.vol)" in error
-    assert f"mkdir -p {folder}/brick" in error
+    assert f"{workdir}/brick: No such file or directory (option directory of volume p, line 3 of good.vol)" in error
+    assert f"mkdir -p {workdir}/brick" in error
 
 
 @pytest.mark.parametrize("command", OPENING)
-def test_a_brick_that_another_process_uses(command: str, run: Runner, folder: Path) -> None:
-    with volgraph.open_sync("good.vol", top="p"):  # even a lock of this process is in the way
+def test_busy_brick_error_names_the_owning_pid(command: str, run: Runner, workdir: Path) -> None:
+    with volgraph.open_sync("good.vol", top="p"):  # even this process's own lock conflicts
         status, out, error = run(command, "good.vol")
 
     assert (status, out, one_line(error)) == (1, "", True), error
-    assert f"brick {folder}/brick is in use by pid {os.getpid()} (" in error
+    assert f"brick {workdir}/brick is in use by pid {os.getpid()} (" in error
 
 
 @pytest.mark.parametrize("command", PATHS)
-def test_a_path_that_is_not_there(command: str, run: Runner) -> None:
+def test_missing_volume_path_is_reported_in_one_line(command: str, run: Runner) -> None:
     spec = "good.vol:/no" if COMMANDS[command] == ["{spec}"] else "good.vol"
     status, out, error = run(command, spec, "--top", "p")
 
@@ -274,7 +278,7 @@ def test_a_path_that_is_not_there(command: str, run: Runner) -> None:
 
 
 @pytest.mark.parametrize("command", ["cat", "mkdir", "rm", "mv"])
-def test_a_path_without_its_spec(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_path_without_spec_is_a_usage_error(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     status = main([command, *(["/f", "/g"] if command == "mv" else ["/f"])])
     out, error = capsys.readouterr()
 
@@ -282,7 +286,7 @@ def test_a_path_without_its_spec(command: str, capsys: pytest.CaptureFixture[str
 
 
 @pytest.mark.parametrize("command", ["ls", "cat"])
-def test_an_output_whose_reader_has_ended(command: str, folder: Path) -> None:
+def test_broken_stdout_pipe_exits_1_silently(command: str, workdir: Path) -> None:
     with volgraph.open_sync("good.vol", top="p") as vol:
         vol.write_bytes("/f", bytes(200_000))
         for number in range(100):
@@ -293,7 +297,7 @@ def test_an_output_whose_reader_has_ended(command: str, folder: Path) -> None:
     os.close(reader)
     done = subprocess.run(
         [*VOLGRAPH, command, *more, *arguments],
-        cwd=folder,
+        cwd=workdir,
         stdout=writer,
         stderr=subprocess.PIPE,
     )
@@ -303,17 +307,17 @@ def test_an_output_whose_reader_has_ended(command: str, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["cp"])
-def test_an_interrupt_while_a_server_is_silent(command: str, folder: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as mute:
-        (folder / "far.vol").write_text(FAR.format(port=mute.getsockname()[1]))
+def test_sigint_while_waiting_for_server_exits_130_silently(command: str, workdir: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent_server:
+        (workdir / "far.vol").write_text(FAR.format(port=silent_server.getsockname()[1]))
         arguments = [each.format(spec="far.vol") for each in COMMANDS[command]]
         process = subprocess.Popen(
             [*VOLGRAPH, command, "--wait", "60", *arguments],
-            cwd=folder,
+            cwd=workdir,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
         )
-        caller, _ = mute.accept()
+        caller, _ = silent_server.accept()
         with caller:
             process.send_signal(signal.SIGINT)
             out, error = process.communicate(timeout=30)

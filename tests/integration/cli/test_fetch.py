@@ -54,7 +54,7 @@ async def network(tmp_path: Path, anyio_backend: str) -> AsyncIterator[SimNetwor
 
 
 @pytest.mark.parametrize("url", ["gluster://server/any", "gluster://server"])
-def test_load_reads_files_and_says_how_to_get_a_spec_from_a_server(url: str) -> None:
+def test_load_refuses_gluster_url_with_a_hint(url: str) -> None:
     with pytest.raises(SpecError) as caught:
         volgraph.load(url)
 
@@ -66,7 +66,7 @@ def test_load_reads_files_and_says_how_to_get_a_spec_from_a_server(url: str) -> 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("url", ["gluster://server/any", "gluster://server:24007/any/other"])
-async def test_the_volume_of_a_fetched_spec_opens_like_any(network: SimNetwork, url: str) -> None:
+async def test_volume_opens_from_fetched_spec(network: SimNetwork, url: str) -> None:
     async with volgraph.open(url, seams=Seams(network=network.at("client"))) as vol:
         await vol.write_bytes("/f", b"text")
         assert await vol.read_bytes("/f") == b"text"
@@ -76,14 +76,14 @@ async def test_the_volume_of_a_fetched_spec_opens_like_any(network: SimNetwork, 
 
 
 @pytest.mark.anyio
-async def test_a_server_does_not_say_which_directory_here_is_used(network: SimNetwork) -> None:
+async def test_fetched_spec_may_not_use_local_directories(network: SimNetwork) -> None:
     with pytest.raises(SpecError, match=r"gluster://server/posix:2:8: a fetched spec may not use storage/posix"):
         async with volgraph.open("gluster://server/posix", seams=Seams(network=network.at("client"))):
             pass
 
 
 @pytest.mark.anyio
-async def test_what_is_wrong_with_a_fetched_spec_is_located_in_it(network: SimNetwork) -> None:
+async def test_fetched_spec_error_has_url_and_location(network: SimNetwork) -> None:
     with pytest.raises(SpecError, match=r"gluster://server/broken:2:8: unknown type 'storage/posx'"):
         async with volgraph.open("gluster://server/broken", seams=Seams(network=network.at("client"))):
             pass
@@ -91,7 +91,7 @@ async def test_what_is_wrong_with_a_fetched_spec_is_located_in_it(network: SimNe
 
 @pytest.mark.both_loops
 @pytest.mark.anyio
-async def test_a_server_that_is_not_there_is_an_error_with_the_url(network: SimNetwork) -> None:
+async def test_unreachable_spec_server_error_carries_the_url(network: SimNetwork) -> None:
     with anyio.fail_after(HANG_SECONDS), pytest.raises(OSError) as caught:
         async with volgraph.open("gluster://elsewhere/any", wait=0.5, seams=Seams(network=network.at("client"))):
             pass
@@ -101,7 +101,7 @@ async def test_a_server_that_is_not_there_is_an_error_with_the_url(network: SimN
 
 
 @pytest.mark.anyio
-async def test_a_server_without_the_spec_says_which_option_is_missing(anyio_backend: str) -> None:
+async def test_missing_spec_on_server_hints_at_volume_filename_option(anyio_backend: str) -> None:
     network = SimNetwork(seed=1, delay=(0.0, 0.0))
     top = Server("server", (Memory("brick"),), listen_port=24007, auth={"brick": "*"})
     async with Graph(top, Seams(network=network.at("server"))):
@@ -110,7 +110,7 @@ async def test_a_server_without_the_spec_says_which_option_is_missing(anyio_back
                 pass
 
 
-def test_the_parts_of_an_address() -> None:
+def test_gluster_url_parses_into_host_port_and_id() -> None:
     assert address_of("gluster://host/vol") == ("host", 24007, "vol")
     assert address_of("gluster://10.0.0.1:1/a/b") == ("10.0.0.1", 1, "a/b")
     assert address_of("gluster://host/vol/") == ("host", 24007, "vol")
@@ -128,19 +128,19 @@ def test_the_parts_of_an_address() -> None:
         assert (caught.value.errno, caught.value.filename) == (errno.EINVAL, wrong)
 
 
-def test_a_path_in_a_volume_is_no_address_and_the_error_names_the_volume() -> None:
+def test_url_with_file_path_is_refused_with_volume_url_hint() -> None:
     with pytest.raises(OSError, match=r"For the volume write gluster://host:1/vol\b") as caught:
         address_of("gluster://host:1/vol:/a")
     assert caught.value.errno == errno.EINVAL
 
 
 @pytest.mark.parametrize("text", ["nas:/photos", "nas:photos"])
-def test_a_volume_as_mount_takes_it_is_answered_with_its_address(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_mount_style_address_suggests_gluster_url(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["status", text]) == 1
     assert capsys.readouterr().err == f"volgraph: {text}: No such spec (is gluster://nas/photos meant?)\n"
 
 
-def test_a_path_in_a_fetched_volume_is_told_from_its_address() -> None:
+def test_volume_path_is_split_from_gluster_url() -> None:
     assert any_path("gluster://host/vol:/a:/b") == VolumePath("gluster://host/vol", "/a:/b")
     assert any_path("gluster://host:24007/vol:/") == VolumePath("gluster://host:24007/vol", "/")
     assert any_path("gluster://host/vol") == "gluster://host/vol"
@@ -157,7 +157,7 @@ def url(tmp_path: Path) -> Iterator[str]:
         yield f"gluster://127.0.0.1:{top.port}/any"
 
 
-def test_commands_take_an_address_for_a_spec(url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_commands_accept_gluster_url_as_spec(url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "f").write_text("some text\n")
 
     for command in (["cp", str(tmp_path / "f"), f"{url}:/f"], ["cat", f"{url}:/f"], ["ls", url], ["ls", f"{url}:/f"]):
@@ -171,7 +171,7 @@ def test_commands_take_an_address_for_a_spec(url: str, tmp_path: Path, capsys: p
     assert "a fetched spec may not use storage/posix" in capsys.readouterr().err
 
 
-def test_an_address_that_is_wrong_or_does_not_answer_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_or_unreachable_url_is_reported_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["ls", "gluster://host"]) == 1
     assert (
         capsys.readouterr().err

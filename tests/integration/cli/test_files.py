@@ -15,48 +15,48 @@ from volgraph.command import main
 
 
 @pytest.fixture
-def folder(mirror_folder: Path) -> Path:
+def workdir(mirror_folder: Path) -> Path:
     return mirror_folder
 
 
 @pytest.fixture
-def run(folder: Path, capfd: pytest.CaptureFixture[str]) -> Runner:
-    return runner(capfd, "--set", f"dir={folder}")
+def run(workdir: Path, capfd: pytest.CaptureFixture[str]) -> Runner:
+    return runner(capfd, "--set", f"dir={workdir}")
 
 
-def test_a_file_goes_in_is_listed_shown_and_comes_out(run: Runner, folder: Path) -> None:
-    (folder / "text").write_text("some text\n")
+def test_file_round_trips_through_cp_ls_and_cat(run: Runner, workdir: Path) -> None:
+    (workdir / "text").write_text("some text\n")
 
     assert run("cp", "text", "m.vol:/")[:2] == (0, "")
     assert run("ls", "m.vol") == (0, "text\n", "")
     assert run("ls", "m.vol:/text") == (0, "/text\n", "")
     assert run("cat", "m.vol:/text") == (0, "some text\n", "")
     assert run("cp", "m.vol:/text", "back") == (0, "", "")
-    assert (folder / "back").read_text() == (folder / "a/text").read_text() == "some text\n"
+    assert (workdir / "back").read_text() == (workdir / "a/text").read_text() == "some text\n"
 
 
-def test_trees_are_copied_with_r_only_and_into_a_directory_that_is_there(run: Runner, folder: Path) -> None:
-    (folder / "t/d").mkdir(parents=True)
-    (folder / "t/d/f").write_text("x")
+def test_cp_of_directory_requires_recursive_flag(run: Runner, workdir: Path) -> None:
+    (workdir / "t/d").mkdir(parents=True)
+    (workdir / "t/d/f").write_text("x")
     status, _, error = run("cp", "t", "m.vol:/")
 
     assert (status, error.splitlines()[-1]) == (1, "volgraph: t: Is a directory (use cp -r)")
     assert run("cp", "-r", "t", "m.vol:/") == (0, "", "")
     assert run("cp", "-r", "m.vol:/t/d", "out") == (0, "", "")
-    assert (folder / "out/f").read_text() == "x"
+    assert (workdir / "out/f").read_text() == "x"
 
 
-def test_cp_works_between_two_places_of_volumes(run: Runner, folder: Path) -> None:
-    (folder / "text").write_text("x")
+def test_cp_copies_within_a_volume(run: Runner, workdir: Path) -> None:
+    (workdir / "text").write_text("x")
     run("cp", "text", "m.vol:/one")
 
     assert run("cp", "m.vol:/one", "m.vol:/two") == (0, "", "")
     assert run("cat", "m.vol:/two")[1] == "x"
 
 
-def test_nothing_is_copied_onto_or_into_itself(run: Runner, folder: Path) -> None:
-    (folder / "t/d").mkdir(parents=True)
-    (folder / "t/f").write_text("x")
+def test_cp_refuses_to_copy_onto_or_into_itself(run: Runner, workdir: Path) -> None:
+    (workdir / "t/d").mkdir(parents=True)
+    (workdir / "t/f").write_text("x")
     run("cp", "-r", "t", "m.vol:/t")
 
     for source, target in (("/t/f", "/t/f"), ("/t", "/t/d/again"), ("/t", "/t/d")):
@@ -65,7 +65,7 @@ def test_nothing_is_copied_onto_or_into_itself(run: Runner, folder: Path) -> Non
     assert run("cat", "m.vol:/t/f")[1] == "x"
 
 
-def test_directories_are_made_moved_and_removed(run: Runner) -> None:
+def test_mkdir_mv_and_rm_manage_directories(run: Runner) -> None:
     assert run("mkdir", "m.vol:/d") == (0, "", "")
     assert run("mkdir", "m.vol:/d") == (1, "", "volgraph: m.vol:/d: File exists\n")
     assert run("mkdir", "-p", "m.vol:/d/e/f") == (0, "", "")
@@ -79,13 +79,13 @@ def test_directories_are_made_moved_and_removed(run: Runner) -> None:
     assert run("ls", "m.vol:/") == (0, "", "")
 
 
-def test_a_whole_volume_is_emptied_only_when_that_is_said(run: Runner, folder: Path) -> None:
+def test_rm_of_volume_root_requires_everything_flag(run: Runner, workdir: Path) -> None:
     run("mkdir", "-p", "m.vol:/d/e", "m.vol:/f")
 
     for root in ("/", "//", "/.", "/d/..", "/d/e/../.."):
-        complaint = f"volgraph: m.vol:{root}: refusing to remove the volume root\nhint: pass --everything to confirm\n"
+        message = f"volgraph: m.vol:{root}: refusing to remove the volume root\nhint: pass --everything to confirm\n"
         for flags in (["-r"], ["-r", "-f"], ["-r", "-f", "--wait", "5"]):
-            assert run("rm", *flags, f"m.vol:{root}") == (1, "", complaint)
+            assert run("rm", *flags, f"m.vol:{root}") == (1, "", message)
     assert run("rm", "--everything", "m.vol:/")[0] == 1  # a directory still needs -r
     assert run("ls", "m.vol") == (0, "d\nf\n", "")
     assert run("rm", "-r", "--everything", "m.vol:/d/..") == (0, "", "")
@@ -93,10 +93,10 @@ def test_a_whole_volume_is_emptied_only_when_that_is_said(run: Runner, folder: P
     assert run("mkdir", "m.vol:/d") == (0, "", "")
 
 
-def test_long_listings_and_stat_tell_the_attributes(run: Runner, folder: Path) -> None:
-    (folder / "text").write_text("12345")
-    os.chmod(folder / "text", 0o640)
-    os.utime(folder / "text", ns=(0, 1_000_000_007))
+def test_long_listing_and_stat_show_attributes(run: Runner, workdir: Path) -> None:
+    (workdir / "text").write_text("12345")
+    os.chmod(workdir / "text", 0o640)
+    os.utime(workdir / "text", ns=(0, 1_000_000_007))
     run("cp", "text", "m.vol:/text")
     status, out, _ = run("stat", "m.vol:/text")
     _, long, _ = run("ls", "-l", "m.vol:/")
@@ -109,13 +109,11 @@ def test_long_listings_and_stat_tell_the_attributes(run: Runner, folder: Path) -
     assert long.endswith(" text\n")
 
 
-def test_a_name_that_is_no_text_is_printed_as_the_bytes_it_is(
-    folder: Path, capfdbinary: pytest.CaptureFixture[bytes]
-) -> None:
+def test_ls_prints_undecodable_name_as_raw_bytes(workdir: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     Path(os.fsdecode(b"odd\xff")).write_text("x")
-    main(["mkdir", "--set", f"dir={folder}", "m.vol:/d"])
-    main(["cp", "--set", f"dir={folder}", os.fsdecode(b"odd\xff"), "m.vol:/d"])
-    main(["ls", "--set", f"dir={folder}", "m.vol:/d"])
+    main(["mkdir", "--set", f"dir={workdir}", "m.vol:/d"])
+    main(["cp", "--set", f"dir={workdir}", os.fsdecode(b"odd\xff"), "m.vol:/d"])
+    main(["ls", "--set", f"dir={workdir}", "m.vol:/d"])
 
     assert capfdbinary.readouterr() == (b"odd\xff\n", b"")
 
@@ -132,23 +130,23 @@ ODD_NAMES = {
     "süß".encode(): "süß",
 }
 """Names, and how GNU ls prints them on a terminal: as a shell would read them."""
-TURNED = "a\u202eb".encode()
+RTL_OVERRIDE = "a\u202eb".encode()
 """A character that makes a terminal show the rest from right to left. GNU ls prints it as it is."""
 
 
-def test_names_are_quoted_on_a_terminal_and_nowhere_else(
-    folder: Path, capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
+def test_ls_quotes_names_only_on_a_terminal(
+    workdir: Path, capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def ls(*flags: str) -> bytes:
-        assert main(["ls", "--set", f"dir={folder}", *flags, "m.vol:/t"]) == 0
+        assert main(["ls", "--set", f"dir={workdir}", *flags, "m.vol:/t"]) == 0
         return capfdbinary.readouterr().out
 
-    (folder / "t").mkdir()
-    for name in (*ODD_NAMES, TURNED):
-        (folder / "t" / os.fsdecode(name)).touch()
-    os.symlink("some where", folder / "t/link")
-    assert main(["cp", "--set", f"dir={folder}", "-r", "t", "m.vol:/t"]) == 0
-    shown = {**ODD_NAMES, TURNED: "'a'$'\\342\\200\\256''b'", b"link": "link"}
+    (workdir / "t").mkdir()
+    for name in (*ODD_NAMES, RTL_OVERRIDE):
+        (workdir / "t" / os.fsdecode(name)).touch()
+    os.symlink("some where", workdir / "t/link")
+    assert main(["cp", "--set", f"dir={workdir}", "-r", "t", "m.vol:/t"]) == 0
+    shown = {**ODD_NAMES, RTL_OVERRIDE: "'a'$'\\342\\200\\256''b'", b"link": "link"}
     names = sorted(shown, key=os.fsdecode)
     raw = b"".join(name + b"\n" for name in names)
 
@@ -162,24 +160,24 @@ def test_names_are_quoted_on_a_terminal_and_nowhere_else(
 
 
 @pytest.mark.skipif(shutil.which("ls") is None, reason="NOT RUN: there is no ls to compare with")
-def test_quoted_names_are_those_of_the_systems_ls(tmp_path: Path) -> None:
+def test_expected_quoting_matches_gnu_ls(tmp_path: Path) -> None:
     for name in ODD_NAMES:
         (tmp_path / os.fsdecode(name)).touch()
-    told = subprocess.run(
+    listing = subprocess.run(
         ["ls", "--quoting-style=shell-escape", "-1"],
         cwd=tmp_path,
         env={"PATH": os.environ["PATH"], "LC_ALL": "C.UTF-8"},
         capture_output=True,
         check=False,
     )
-    if told.returncode:
+    if listing.returncode:
         pytest.skip("NOT RUN: ls is not that of the GNU tools")
 
-    assert sorted(told.stdout.decode().splitlines()) == sorted(ODD_NAMES.values())
+    assert sorted(listing.stdout.decode().splitlines()) == sorted(ODD_NAMES.values())
 
 
 @pytest.mark.parametrize(
-    ("arguments", "complaint"),
+    ("arguments", "message"),
     [
         (("cat", "m.vol:/no"), "m.vol:/no: No such file or directory"),
         (("cat", "m.vol:/"), "m.vol:/: Is a directory"),
@@ -215,14 +213,14 @@ def test_quoted_names_are_those_of_the_systems_ls(tmp_path: Path) -> None:
         (("ls", "gluster://host"), "gluster://host: Not the address of a spec: write gluster://HOST[:PORT]/ID"),
     ],
 )
-def test_what_cannot_be_done_is_one_line_that_names_it(run: Runner, arguments: tuple[str, ...], complaint: str) -> None:
+def test_failed_file_command_names_path_in_one_line(run: Runner, arguments: tuple[str, ...], message: str) -> None:
     assert run("mkdir", "m.vol:/café")[0] == 0
     assert run("cp", "m.vol", "m.vol:/here")[0] == run("cp", "m.vol", "m.vol:/café/x")[0] == 0
-    assert run(*arguments) == (1, "", f"volgraph: {complaint}\n")
+    assert run(*arguments) == (1, "", f"volgraph: {message}\n")
 
 
 @pytest.mark.parametrize(
-    ("arguments", "complaint"),
+    ("arguments", "message"),
     [
         (("cat", "m.vol"), "m.vol is not a path in a volume\nhint: write m.vol:/path"),
         (("cp", "one", "two"), "both are local paths\nhint: write one of them as SPEC:/path"),
@@ -236,17 +234,15 @@ def test_what_cannot_be_done_is_one_line_that_names_it(run: Runner, arguments: t
         (("ls",), "the following arguments are required"),
     ],
 )
-def test_a_wrong_command_line_has_status_2_and_a_line_that_says_why(
-    run: Runner, arguments: tuple[str, ...], complaint: str
-) -> None:
+def test_usage_error_exits_2_with_the_reason(run: Runner, arguments: tuple[str, ...], message: str) -> None:
     status, out, error = run(*arguments)
 
     assert (status, out) == (2, "")
-    assert complaint in error
+    assert message in error
     assert "Traceback" not in error
 
 
-def test_what_fails_at_one_place_keeps_no_other_from_being_done(run: Runner) -> None:
+def test_command_continues_after_one_path_fails(run: Runner) -> None:
     run("mkdir", "m.vol:/a", "m.vol:/b", "m.vol:/b/c")
 
     assert run("ls", "m.vol:/a", "m.vol:/no", "m.vol:/b") == (
@@ -258,32 +254,32 @@ def test_what_fails_at_one_place_keeps_no_other_from_being_done(run: Runner) -> 
     assert run("ls", "m.vol:/") == (0, "a\n", "")
 
 
-def test_a_volume_is_opened_once_for_all_its_places(run: Runner, folder: Path) -> None:
-    (folder / "once.vol").write_text("volume m\n  type storage/memory\nend-volume\n")
+def test_volume_is_opened_once_for_all_path_arguments(run: Runner, workdir: Path) -> None:
+    (workdir / "once.vol").write_text("volume m\n  type storage/memory\nend-volume\n")
 
     assert run("mkdir", "once.vol:/a", "once.vol:/a/b") == (0, "", "")
 
 
-def test_links_are_shown_with_what_they_say(run: Runner, folder: Path) -> None:
-    os.symlink("some where", folder / "link")
-    os.mkdir(folder / "t")
-    os.rename(folder / "link", folder / "t/link")
+def test_ls_and_stat_show_symlink_targets(run: Runner, workdir: Path) -> None:
+    os.symlink("some where", workdir / "link")
+    os.mkdir(workdir / "t")
+    os.rename(workdir / "link", workdir / "t/link")
     run("cp", "-r", "t", "m.vol:/t")
 
     assert run("ls", "-l", "m.vol:/t")[1].endswith(" link -> some where\n")
     assert run("stat", "m.vol:/t/link")[1].startswith("m.vol:/t/link -> some where\n")
 
 
-def test_a_full_disk_below_a_local_copy_is_named(run: Runner, folder: Path) -> None:
-    (folder / "text").write_text("x")
+def test_cp_to_full_device_reports_enospc_with_path(run: Runner, workdir: Path) -> None:
+    (workdir / "text").write_text("x")
     run("cp", "text", "m.vol:/text")
 
     assert run("cp", "m.vol:/text", "/dev/full") == (1, "", "volgraph: /dev/full: No space left on device\n")
 
 
-def test_a_volume_that_is_down_says_why_in_one_line_and_hints(run: Runner, folder: Path) -> None:
+def test_down_volume_error_has_reason_followed_by_hints(run: Runner, workdir: Path) -> None:
     for name in ("a", "b"):
-        (folder / name).rmdir()
+        (workdir / name).rmdir()
     status, out, error = run("ls", "m.vol:/")
 
     assert (status, out) == (1, "")

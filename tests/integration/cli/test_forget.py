@@ -1,4 +1,4 @@
-"""forget looks at what is left before a copy is given up, also where a program has the mirror open."""
+"""`forget` checks that the remaining replicas are complete, also while a client has the mirror open."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from volgraph.graph import State, fail
 pytestmark = pytest.mark.anyio
 
 
-async def lose_the_only_whole_copy(bench: Bench) -> None:
-    """b1 was away, and is back with half of what it missed. Then b0 dies."""
+async def lose_only_complete_replica(bench: Bench) -> None:
+    """b1 returns from an outage and is partly healed. Then b0 fails."""
     await bench.write("old", b"old")
     with bench.without(1):
         await bench.write("new", b"new")
@@ -27,9 +27,9 @@ async def lose_the_only_whole_copy(bench: Bench) -> None:
     assert afr_of(bench).state is State.DOWN
 
 
-async def test_the_only_whole_copy_is_not_given_up_while_a_program_waits_for_it() -> None:
+async def test_forgetting_only_complete_replica_requires_anyway() -> None:
     async with mirror_of_stores(disks(2), self_heal_daemon=True) as bench:
-        await lose_the_only_whole_copy(bench)
+        await lose_only_complete_replica(bench)
         left = await admin_of(bench.graph).forget("b0", anyway=False)
 
         assert left.incomplete == {"b1": [b"/new"]}
@@ -38,7 +38,7 @@ async def test_the_only_whole_copy_is_not_given_up_while_a_program_waits_for_it(
         assert await bench.read("old") == b"old"
 
 
-async def test_a_program_knows_that_a_copy_misses_something_though_nothing_of_it_has_come() -> None:
+async def test_forget_detects_stale_replica_whose_heal_never_started() -> None:
     async with mirror_of_stores(disks(2), self_heal_daemon=True) as bench:
         await bench.write("f", b"old")
         bench.switches[1].turn(False)
@@ -52,10 +52,10 @@ async def test_a_program_knows_that_a_copy_misses_something_though_nothing_of_it
         assert [each.line for each in health.commands] == ["volgraph status m.vol", "volgraph forget m.vol b0"]
 
 
-async def test_a_mirror_below_its_quorum_is_looked_at_too() -> None:
+async def test_forget_checks_remaining_replicas_without_quorum() -> None:
     stores = disks(2)
     async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
-        await lose_the_only_whole_copy(bench)
+        await lose_only_complete_replica(bench)
     async with mirror_of_stores(stores, off=[0], quorum_type="fixed", quorum_count=2) as bench:
         assert afr_of(bench).state is State.DOWN
         left = await admin_of(bench.graph).forget("b0", anyway=False)
@@ -63,8 +63,8 @@ async def test_a_mirror_below_its_quorum_is_looked_at_too() -> None:
         assert left.incomplete == {"b1": [b"/new"]}
 
 
-async def test_a_refused_command_gives_nothing_up() -> None:
-    """b2 is away, too, and would go on blaming b0. Until b0 is forgotten, nobody reads what b1 has."""
+async def test_refused_forget_keeps_stale_replica_unreadable() -> None:
+    """b2 is also offline, and would keep blaming b0. b1 must not serve reads until b0 is forgotten."""
     async with mirror_of_stores(disks(3), self_heal_daemon=True, quorum_type="none") as bench:
         await bench.write("f", b"old")
         bench.switches[1].turn(False)
@@ -78,7 +78,7 @@ async def test_a_refused_command_gives_nothing_up() -> None:
             await bench.read("f")
 
 
-async def test_a_new_disk_is_not_filled_by_mistake_from_a_copy_that_is_known_to_be_old() -> None:
+async def test_filling_new_disk_from_stale_replica_requires_anyway() -> None:
     async with mirror_of_stores(disks(2), self_heal_daemon=True) as bench:
         await bench.write("f", b"old")
         bench.switches[1].turn(False)

@@ -37,7 +37,7 @@ def put(folder: Path, files: dict[str, str]) -> None:
 
 
 def state(folder: Path) -> dict[str, tuple[int, int]]:
-    """Of every name in both copies the time of its last change, of attributes too."""
+    """Return the inode number and ctime of every entry on both replicas."""
     found = {}
     for copy in "ab":
         for path in (folder / copy).rglob("*"):
@@ -47,7 +47,7 @@ def state(folder: Path) -> dict[str, tuple[int, int]]:
     return found
 
 
-def test_info_changes_nothing_and_heals_nothing(run: Runner, tmp_path: Path) -> None:
+def test_heal_info_lists_problems_without_changing_bricks(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"text": "first", "a/d/x": "on a", "b/d/x": "another on b", "a/e/x": "a file", "b/e/x/y": "not one"})
     assert run("scrub", "m.vol")[0] == 1
     (tmp_path / "b").rename(tmp_path / "away")
@@ -57,7 +57,7 @@ def test_info_changes_nothing_and_heals_nothing(run: Runner, tmp_path: Path) -> 
     before = state(tmp_path)
     status, out, error = run("heal", "--info", "m.vol")
 
-    assert (status, error) == (1, ""), "something is left to do"
+    assert (status, error) == (1, ""), "heals are pending"
     assert re.search(r"^pending +/missed +on b$", out, re.MULTILINE)
     assert re.search(r"^conflict +/d/x  \(the versions differ\)$", out, re.MULTILINE)
     assert re.search(r"^conflict +/e/x  \(the copies have different objects\)$", out, re.MULTILINE)
@@ -66,7 +66,7 @@ def test_info_changes_nothing_and_heals_nothing(run: Runner, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("name", ['it\'s $HOME; "x"', "two\nlines \\ `id`", "ümlaut", "-r"])
-def test_the_commands_that_are_printed_can_be_typed_as_they_are(run: Runner, tmp_path: Path, name: str) -> None:
+def test_printed_resolve_commands_quote_special_file_names(run: Runner, tmp_path: Path, name: str) -> None:
     put(tmp_path, {f"a/photos/{name}": "on a", f"b/photos/{name}": "another on b"})
     _, out, _ = run("scrub", "m.vol")
     (keep_a, keep_b) = re.findall(r"^    [ab] .*?(volgraph resolve .*)$", out, re.MULTILINE)
@@ -79,8 +79,8 @@ def test_the_commands_that_are_printed_can_be_typed_as_they_are(run: Runner, tmp
     assert "source=a" in keep_a
 
 
-def test_attributes_that_differ_alike_in_one_directory_are_one_line(run: Runner, tmp_path: Path) -> None:
-    """And one directory in which a name is a file here and a directory there hides nothing of the others."""
+def test_identical_metadata_conflicts_are_grouped_by_directory(run: Runner, tmp_path: Path) -> None:
+    """A file-versus-directory conflict in the same directory hides none of them."""
     put(tmp_path, {f"{copy}/photos/{number}": "equal" for copy in "ab" for number in range(3)})
     put(tmp_path, {"a/photos/x": "a file", "b/photos/x/y": "in a directory", "a/z/one": "equal", "b/z/one": "equal"})
     for path in [*(tmp_path / "a/photos").glob("?"), tmp_path / "a/z/one"]:
@@ -102,9 +102,7 @@ def test_attributes_that_differ_alike_in_one_directory_are_one_line(run: Runner,
     assert (tmp_path / "a/photos/x/y").read_text() == "in a directory"
 
 
-def test_what_differs_in_extended_attributes_or_at_the_top_is_ended_by_the_printed_command(
-    run: Runner, tmp_path: Path
-) -> None:
+def test_printed_command_resolves_xattr_and_root_mode_conflicts(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"d/x": "equal"})
     run("cp", "-r", "d", "m.vol:/")
     os.setxattr(tmp_path / "a/d/x", "user.colour", b"red")
@@ -123,7 +121,7 @@ def test_what_differs_in_extended_attributes_or_at_the_top_is_ended_by_the_print
     assert os.getxattr(tmp_path / "b/d/x", "user.colour") == b"red"
 
 
-def test_each_name_in_conflict_is_listed(run: Runner, tmp_path: Path) -> None:
+def test_scrub_lists_every_conflicting_path(run: Runner, tmp_path: Path) -> None:
     names = [f"/photos/{number}" for number in range(7)]
     put(tmp_path, {f"{copy}{name}": f"on {copy}" for copy in "ab" for name in names})
     _, out, _ = run("scrub", "m.vol")
@@ -131,7 +129,7 @@ def test_each_name_in_conflict_is_listed(run: Runner, tmp_path: Path) -> None:
     assert [line.strip() for line in out.splitlines() if line.startswith("    /photos/")] == names
 
 
-def test_what_a_heal_removes_is_listed(run: Runner, tmp_path: Path) -> None:
+def test_heal_lists_the_entries_it_removes(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"2020/01/x": "x", "2020/01/y": "y", "new": "new"})
     assert run("cp", "-r", "2020", "new", "m.vol:/")[0] == 0
     (tmp_path / "b").rename(tmp_path / "away")
@@ -147,7 +145,7 @@ def test_what_a_heal_removes_is_listed(run: Runner, tmp_path: Path) -> None:
     assert out.endswith(" 0 failed, 3 removed\n")
 
 
-def test_what_comes_back_from_an_old_disk_is_listed(run: Runner, tmp_path: Path) -> None:
+def test_accept_lists_entries_resurrected_by_restored_disk(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"trip/x": "x", "y": "y", "z": "z"})
     run("cp", "-r", "trip", "y", "m.vol:/")
     subprocess.run(["cp", "-a", "b", "backup"], cwd=tmp_path, check=True)
@@ -162,7 +160,7 @@ def test_what_comes_back_from_an_old_disk_is_listed(run: Runner, tmp_path: Path)
     assert back == ["/trip  from b", "/trip/x  from b", "/y  from b"]
 
 
-def test_many_names_that_come_back_are_counted_by_folder(run: Runner, tmp_path: Path) -> None:
+def test_many_resurrected_entries_are_summarized_by_directory(run: Runner, tmp_path: Path) -> None:
     names = [f"{number:02}" for number in range(23)]
     put(tmp_path, {f"trip/{name}": name for name in names})
     run("cp", "-r", "trip", "m.vol:/")
@@ -177,7 +175,7 @@ def test_many_names_that_come_back_are_counted_by_folder(run: Runner, tmp_path: 
     assert out.endswith(" 0 failed, 23 came back\n")
 
 
-def test_versions_that_were_kept_are_listed_and_removed(run: Runner, tmp_path: Path) -> None:
+def test_versions_lists_conflict_copies_with_working_hints(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"tree/x.txt": "old", "tree/x": "old", "tree/x.conflict-of-interest.txt": "a name like any other"})
     assert run("cp", "-r", "tree", "m.vol:/")[0] == 0
     (tmp_path / "b").rename(tmp_path / "away")
@@ -207,7 +205,7 @@ def test_versions_that_were_kept_are_listed_and_removed(run: Runner, tmp_path: P
     assert sorted(os.listdir(tmp_path / "a/tree")) == ["x", "x.conflict-of-interest.txt", "x.txt"]
 
 
-def test_a_version_without_a_file_is_said_to_be_perhaps_the_only_copy(run: Runner, tmp_path: Path) -> None:
+def test_versions_warns_when_conflict_copy_has_no_original(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"x.conflict-b-2025-12-31": "work"})
     assert run("cp", "x.conflict-b-2025-12-31", "m.vol:/")[0] == 0
     only = "there is no file /x, so this may be the only copy"
@@ -221,14 +219,14 @@ def test_a_version_without_a_file_is_said_to_be_perhaps_the_only_copy(run: Runne
     assert discarded.startswith("discarded    /x.conflict-b-2025-12-31  4 bytes")
 
 
-def test_a_file_in_conflict_is_not_said_to_be_missing_beside_its_version(run: Runner, tmp_path: Path) -> None:
+def test_versions_reports_conflicted_original_as_unreadable_not_missing(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {f"{copy}/x.conflict-b-2025-12-31": "work" for copy in "ab"} | {"a/x": "a file", "b/x/y": "not one"})
     run("scrub", "m.vol")
 
     assert "4 bytes, its file cannot be read (Input/output error)  " in run("versions", "m.vol")[1]
 
 
-def test_group_that_includes_the_root_warns_of_no_further_conflicts(run: Runner, tmp_path: Path) -> None:
+def test_conflict_group_at_root_has_no_scope_warning(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/f": "same", "b/f": "same"})
     run("scrub", "m.vol")
     for path in ("a", "a/f", "b", "b/f"):
@@ -239,7 +237,7 @@ def test_group_that_includes_the_root_warns_of_no_further_conflicts(run: Runner,
     assert "more below" not in out
 
 
-def test_a_command_that_decides_more_than_its_line_says_so(run: Runner, tmp_path: Path) -> None:
+def test_resolve_hint_warns_when_it_covers_further_conflicts(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {f"{copy}/photos/{number}": f"on {copy}" for copy in "ab" for number in range(6)})
     put(tmp_path, {f"{copy}/photos/old/x": f"on {copy}" for copy in "ab"})
     _, out, _ = run("scrub", "m.vol")
@@ -265,21 +263,19 @@ def test_a_command_that_decides_more_than_its_line_says_so(run: Runner, tmp_path
         (("--forget", "b", "--verify"), "--anyway"),
     ],
 )
-def test_what_cannot_be_done_is_one_line_that_says_what_to_write(
-    run: Runner, given: tuple[str, ...], named: str
-) -> None:
+def test_invalid_heal_flag_combination_names_the_valid_usage(run: Runner, given: tuple[str, ...], named: str) -> None:
     status, out, error = run("heal", *given, "m.vol")
 
     assert status in (1, 2)
     assert (out, error.count("\n"), named in error) == ("", 1, True)
 
 
-def test_a_path_that_is_not_there_is_no_clean_bill(run: Runner) -> None:
+def test_heal_of_missing_path_fails(run: Runner) -> None:
     for given in ((), ("--info",)):
         assert run("heal", *given, "m.vol:/none") == (1, "", "volgraph: m.vol:/none: No such file or directory\n")
 
 
-def test_a_terminal_shows_the_progress_of_a_heal(
+def test_terminal_shows_progress_of_heal(
     run: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("volgraph.cli.common.watched", lambda: True)
@@ -304,12 +300,14 @@ def test_each_healed_object_is_printed_once(run: Runner, tmp_path: Path) -> None
 # --- cp --copy -------------------------------------------------------------------------------------------------------
 
 
-def test_one_copy_is_read_where_the_volume_cannot_be(run: Runner, tmp_path: Path) -> None:
+def test_cp_from_one_replica_reads_conflicted_files(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/x": "on a", "b/x": "another on b", "a/y": "a file", "b/y/z": "in a directory"})
     run("scrub", "m.vol")
     refused = run("cp", "m.vol:/x", "whole")
     for copy in "ab":
-        assert run("cp", "-r", "--copy", copy, "m.vol:/x", "m.vol:/y", str(_made(tmp_path / f"from-{copy}"))) == (
+        assert run(
+            "cp", "-r", "--copy", copy, "m.vol:/x", "m.vol:/y", str(make_directory(tmp_path / f"from-{copy}"))
+        ) == (
             0,
             "",
             "",
@@ -322,14 +320,14 @@ def test_one_copy_is_read_where_the_volume_cannot_be(run: Runner, tmp_path: Path
     assert (tmp_path / "from-b/y/z").read_text() == "in a directory"
 
 
-def _made(folder: Path) -> Path:
+def make_directory(folder: Path) -> Path:
     folder.mkdir()
     return folder
 
 
-def test_a_copy_that_cannot_be_read_alone_is_refused_in_one_line(run: Runner, tmp_path: Path) -> None:
+def test_invalid_single_replica_cp_is_refused_in_one_line(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/x": "text", "local": "text"})
-    for places, told in (
+    for places, expected in (
         (
             ("--copy", "c", "m.vol:/x", "there"),
             "m.vol has no replica 'c' (it has: a, b)",
@@ -342,14 +340,14 @@ def test_a_copy_that_cannot_be_read_alone_is_refused_in_one_line(run: Runner, tm
     ):
         status, out, error = run("cp", *places)
         assert (status, out, error.count("\n") - error.count("\nhint: ")) == (2, "", 1)
-        assert error.startswith(f"volgraph: {told}")
+        assert error.startswith(f"volgraph: {expected}")
     shutil.rmtree(tmp_path / "b")
     status, out, error = run("cp", "--copy", "b", "m.vol:/x", "there")
     assert (status, out, error.count("\n") - error.count("\nhint: ")) == (1, "", 1)
     assert error.startswith(f"volgraph: {tmp_path}/b")
 
 
-def test_a_copy_whose_disk_is_dead_is_forgotten(run: Runner, tmp_path: Path) -> None:
+def test_forgetting_dead_replica_clears_its_pending_heals(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"text": "first"})
     assert run("cp", "text", "m.vol:/x")[0] == 0
     (tmp_path / "b").rename(tmp_path / "dead")
@@ -364,7 +362,7 @@ def test_a_copy_whose_disk_is_dead_is_forgotten(run: Runner, tmp_path: Path) -> 
     assert "it was forgotten" in run("status", "m.vol")[1]
 
 
-def test_a_copy_of_a_directory_that_was_broken_off_is_finished_in_its_place(run: Runner, tmp_path: Path) -> None:
+def test_cp_of_directory_contents_completes_partial_copy(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"src/one": "1", "src/d/two": "2"})
     assert run("mkdir", "m.vol:/src")[0] == 0
     assert run("cp", "src/one", "m.vol:/src/one")[0] == 0
@@ -372,7 +370,7 @@ def test_a_copy_of_a_directory_that_was_broken_off_is_finished_in_its_place(run:
     assert sorted(run("ls", "m.vol:/src")[1].split()) == ["d", "one"]
 
 
-def test_the_only_copy_with_files_is_not_forgotten_by_mistake(run: Runner, tmp_path: Path) -> None:
+def test_forget_refuses_the_only_replica_with_files(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/beach.jpg": "beach"})
     assert run("df", "m.vol")[0] == 0  # initializes the mirror, without listing it
     assert "b is empty" in run("status", "m.vol")[1]
@@ -386,8 +384,8 @@ def test_the_only_copy_with_files_is_not_forgotten_by_mistake(run: Runner, tmp_p
     assert (tmp_path / "b/beach.jpg").read_text() == "beach"
 
 
-def test_what_is_not_whole_elsewhere_is_listed_before_a_copy_is_forgotten(run: Runner, tmp_path: Path) -> None:
-    """A full disk has only a part of a file, as has one whose heal was broken off."""
+def test_forget_lists_incomplete_files_and_requires_anyway(run: Runner, tmp_path: Path) -> None:
+    """A full disk holds only part of a file, like a disk whose heal was interrupted."""
     put(tmp_path, {"text": "first", "longer": "the second"})
     for name in ("whole", "part"):
         assert run("cp", "text", f"m.vol:/{name}")[0] == 0
@@ -404,15 +402,15 @@ def test_what_is_not_whole_elsewhere_is_listed_before_a_copy_is_forgotten(run: R
     assert (status, "a is forgotten" in out, "incomplete   /part\n" in out) == (0, True, True)
 
 
-def test_a_copy_that_takes_part_is_not_forgotten(run: Runner, tmp_path: Path) -> None:
+def test_forget_refuses_online_or_unknown_replica(run: Runner, tmp_path: Path) -> None:
     for name, why in (("b", "b is online"), ("c", "'c'")):
         status, out, error = run("forget", "m.vol", name)
         assert (status, out) == (1, "")
         assert why in error
 
 
-def test_a_copy_that_is_only_away_is_not_to_be_forgotten_lightly(run: Runner, tmp_path: Path) -> None:
-    """The command that the refusal names would leave newer files behind: it says so, and how old the others are."""
+def test_forget_hint_for_offline_replica_shows_newest_remaining_mtime(run: Runner, tmp_path: Path) -> None:
+    """Following the hint could abandon newer files, so the refusal shows the age of the remaining ones."""
     put(tmp_path, {"text": "first"})
     (tmp_path / "c").mkdir()
     spec = (tmp_path / "m.vol").read_text().replace("subvolumes a b", "subvolumes a b c")
@@ -429,8 +427,8 @@ def test_a_copy_that_is_only_away_is_not_to_be_forgotten_lightly(run: Runner, tm
     assert when(int((tmp_path / "b/x").stat().st_mtime)) in error
 
 
-def test_all_that_is_healed_counts_and_is_listed(run: Runner, tmp_path: Path) -> None:
-    """No healer in the background gets there first."""
+def test_heal_lists_and_counts_every_healed_object(run: Runner, tmp_path: Path) -> None:
+    """No background healer may repair them first."""
     names = [f"{number:02}" for number in range(60)]
     put(tmp_path, {f"tree/{name}": name for name in names})
     (tmp_path / "b").rename(tmp_path / "away")
@@ -457,13 +455,13 @@ def test_all_that_is_healed_counts_and_is_listed(run: Runner, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(("full", "named"), [("b", "b"), ("a", "a"), ("b", "")])
-def test_a_heal_that_finds_no_room_names_the_full_copy(
+def test_heal_on_enospc_names_the_full_replica(
     run: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, full: str, named: str
 ) -> None:
-    async def no_room(*arguments: Any, **options: Any) -> HealReport:
+    async def heal_with_enospc(*arguments: Any, **options: Any) -> HealReport:
         return HealReport(failed=[HealItem(ROOT_GFID, ("b",), ("a",), path=b"/x", errors=((named, errno.ENOSPC),))])
 
-    monkeypatch.setattr(Volume, "heal", no_room)
+    monkeypatch.setattr(Volume, "heal", heal_with_enospc)
     status, out, _ = run("heal", "m.vol")
 
     assert status == 1
@@ -471,10 +469,10 @@ def test_a_heal_that_finds_no_room_names_the_full_copy(
     assert [command.split()[1] for command in printed_commands(out)] == ["rm"]
 
 
-# --- how fast, and for programs --------------------------------------------------------------------------------------
+# --- rate, progress and JSON -----------------------------------------------------------------------------------------
 
 
-def test_a_heal_keeps_its_rate(run: Runner, tmp_path: Path) -> None:
+def test_scrub_obeys_rate_limit(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/long": "x" * (3 << 20)})
     began = time.monotonic()
     status, _, _ = run("scrub", "--rate", "2MB", "m.vol")
@@ -482,12 +480,12 @@ def test_a_heal_keeps_its_rate(run: Runner, tmp_path: Path) -> None:
 
     assert status == 0
     assert (tmp_path / "b/long").stat().st_size == 3 << 20
-    assert took > 1.0  # 3 MiB at 2 MiB a second, less what may be put off
+    assert took > 1.0  # 3 MiB at 2 MiB/s, less the allowed burst
     assert run("heal", "--rate", "fast", "m.vol")[0] == 2
     assert run("heal", "--rate", "0", "m.vol")[0] == 2
 
 
-def test_a_program_gets_the_report_as_json(run: Runner, tmp_path: Path) -> None:
+def test_scrub_and_heal_info_report_as_json(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/x": "text", "a/y": "one", "b/y": "two"})
     status, out, _ = run("scrub", "--format", "json", "m.vol")
     report = json.loads(out)
@@ -500,7 +498,7 @@ def test_a_program_gets_the_report_as_json(run: Runner, tmp_path: Path) -> None:
     assert json.loads(run("heal", "--info", "--format", "json", "m.vol")[1])["conflicts"]
 
 
-def test_where_no_terminal_is_a_line_a_minute_tells_the_progress(capsys: pytest.CaptureFixture[str]) -> None:
+def test_progress_prints_once_a_minute_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     clock = iter([0.0, 1.0, 60.0, 60.0, 61.0, 119.0])
     line = PeriodicProgress("m.vol:/: healing", lambda: next(clock))
     for count in range(4):
@@ -521,14 +519,14 @@ def test_progress_is_shown_while_another_process_owns_the_bricks(mirror_folder: 
                 process.terminate()
 
 
-def test_the_progress_line_tells_the_speed_and_the_time_left() -> None:
-    said, clock = list[str](), iter((0.0, 10.0))
-    line = ProgressLine(said.append, lambda: next(clock))
+def test_progress_line_shows_speed_and_remaining_time() -> None:
+    lines, clock = list[str](), iter((0.0, 10.0))
+    line = ProgressLine(lines.append, lambda: next(clock))
     line.healed(2)
     line.progressed(HealProgress(1000, 4000, bytes=0))
     line.progressed(HealProgress(2000, 4000, 170.0, bytes=20 << 20))
 
-    assert said == [
+    assert lines == [
         "2 healed",
         "2 healed, 25 %, 1,000 of 4,000, 0 B/s",
         "2 healed, 50 %, 2,000 of 4,000, 2.0 MiB/s, 3 min left",
@@ -536,7 +534,7 @@ def test_the_progress_line_tells_the_speed_and_the_time_left() -> None:
 
 
 @pytest.mark.parametrize(("kind", "status"), [("afr", 0), ("distribute", 1)])
-def test_a_heal_names_what_is_away(run: Runner, tmp_path: Path, kind: str, status: int) -> None:
+def test_heal_reports_offline_children(run: Runner, tmp_path: Path, kind: str, status: int) -> None:
     names = ("one", "two", "three")
     bricks = "".join(
         f"volume {name}\n type storage/posix\n option directory {tmp_path / name}\nend-volume\n" for name in names
@@ -555,7 +553,7 @@ def test_a_heal_names_what_is_away(run: Runner, tmp_path: Path, kind: str, statu
     assert json.loads(run("heal", "--format", "json", "v.vol")[1])["away"].keys() == {"two"}
 
 
-WITH_A_FAULT = """
+BUGGY_HEALER = """
 import sys
 from volgraph.command import main
 from volgraph.translators.cluster.afr.changelog import Kind
@@ -569,13 +567,13 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-def test_a_fault_of_the_healer_is_a_line_and_a_status_and_no_traceback(run: Runner, mirror_folder: Path) -> None:
+def test_healer_exception_is_reported_without_traceback(run: Runner, mirror_folder: Path) -> None:
     run("mkdir", "m.vol:/d")
     (mirror_folder / "b").rename(mirror_folder / "away")
     (mirror_folder / "text").write_text("x" * 100_000)
     assert run("cp", "text", "m.vol:/d/f")[0] == 0
     (mirror_folder / "away").rename(mirror_folder / "b")
-    words = [sys.executable, "-c", WITH_A_FAULT, "heal", "--set", f"dir={mirror_folder}", "m.vol"]
+    words = [sys.executable, "-c", BUGGY_HEALER, "heal", "--set", f"dir={mirror_folder}", "m.vol"]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     done = subprocess.run(words, env=environment, capture_output=True, text=True)
     assert done.returncode == 1
@@ -585,13 +583,13 @@ def test_a_fault_of_the_healer_is_a_line_and_a_status_and_no_traceback(run: Runn
     assert run("heal", "m.vol")[0] == 0
 
 
-def test_status_calls_different_objects_of_one_name_a_conflict(run: Runner, tmp_path: Path) -> None:
+def test_status_counts_file_versus_directory_as_conflict(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/d/f": "a file", "b/d/f/inside": "a folder"})
     assert "1 in conflict" in run("scrub", "m.vol")[1]
     assert run("status", "m.vol")[1].startswith("1 conflict\n")
 
 
-def test_a_directory_that_was_kept_beside_is_no_mere_version(run: Runner, tmp_path: Path) -> None:
+def test_versions_suggests_renaming_directory_conflict_copy(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/trip/old": "old", "b/trip/old": "old", "a/trip.conflict-b-2025-12-31/new": "only here"})
     assert run("scrub", "m.vol")[0] == 0
 
@@ -604,7 +602,9 @@ def test_a_directory_that_was_kept_beside_is_no_mere_version(run: Runner, tmp_pa
 
 
 @pytest.mark.parametrize(("name", "own"), [("trip", "trip-3"), ("_city=Oslo", "_city=Oslo-3")])
-def test_its_own_name_is_free_and_no_part_of_a_table(run: Runner, tmp_path: Path, name: str, own: str) -> None:
+def test_suggested_directory_name_is_unused_and_keeps_underscore_prefix(
+    run: Runner, tmp_path: Path, name: str, own: str
+) -> None:
     put(tmp_path, {f"a/{name}-2/other": "other", f"a/{name}.conflict-b-2025-12-31/new": "only here"})
     assert run("scrub", "m.vol")[0] == 0
 

@@ -1,4 +1,4 @@
-"""What the commands tell a person whose disks were not mounted, or are swapped. No advice gives up files."""
+"""Hints for unmounted or swapped disks. Following a hint never loses files."""
 
 import errno
 import io
@@ -28,8 +28,8 @@ def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
 
 
 @pytest.fixture
-def full_beside_new(run: Runner, tmp_path: Path) -> Runner:
-    """Both disks were away, and a file was written all the same. Now the disk a is back, with all photos."""
+def mismatched(run: Runner, tmp_path: Path) -> Runner:
+    """A file was written while both disks were unmounted. Disk a is now mounted again, with all photos."""
     for name in ("1", "2", "3"):
         (tmp_path / name).write_text(f"photo {name}")
     assert run("cp", "1", "2", "m.vol:/")[0] == 0
@@ -42,8 +42,8 @@ def full_beside_new(run: Runner, tmp_path: Path) -> Runner:
     return run
 
 
-def test_status_says_which_disk_has_the_files_and_how_to_keep_them_all(full_beside_new: Runner, tmp_path: Path) -> None:
-    run = full_beside_new
+def test_status_shows_file_counts_of_mismatched_disks_and_suggests_join(mismatched: Runner, tmp_path: Path) -> None:
+    run = mismatched
     _, _, error = run("ls", "m.vol")
     found = status_of_spec("--set", f"dir={tmp_path}", "m.vol")
     (mismatch,) = (each for each in found.findings if each.code == "mismatched-disks")
@@ -56,8 +56,8 @@ def test_status_says_which_disk_has_the_files_and_how_to_keep_them_all(full_besi
         assert sorted(path.name for path in (tmp_path / disk).glob("?")) == ["1", "2", "3"]
 
 
-def test_the_fuller_disk_is_not_filled_from_the_emptier_one(full_beside_new: Runner, tmp_path: Path) -> None:
-    status, _, error = full_beside_new("accept", "m.vol", "a")
+def test_accept_refuses_to_fill_fuller_disk_from_emptier_one(mismatched: Runner, tmp_path: Path) -> None:
+    status, _, error = mismatched("accept", "m.vol", "a")
 
     assert status == 1
     assert "has only 1 file" in error
@@ -66,22 +66,22 @@ def test_the_fuller_disk_is_not_filled_from_the_emptier_one(full_beside_new: Run
     assert sorted(path.name for path in (tmp_path / "a").glob("?")) == ["1", "2"]
 
 
-def test_the_advice_for_a_foreign_disk_erases_nothing(full_beside_new: Runner) -> None:
-    _, _, error = full_beside_new("accept", "m.vol", "b")
+def test_foreign_disk_hint_suggests_join_not_deletion(mismatched: Runner) -> None:
+    _, _, error = mismatched("accept", "m.vol", "b")
 
     assert "--join" in error
     assert "they may be the only copies" in error
     assert "delete" not in error
 
 
-def test_the_right_disk_is_mounted_later(full_beside_new: Runner, tmp_path: Path) -> None:
+def test_mounting_both_original_disks_restores_the_volume(mismatched: Runner, tmp_path: Path) -> None:
     (tmp_path / "b").rename(tmp_path / "mount-point-b")
     (tmp_path / "disk-b").rename(tmp_path / "b")
 
-    assert full_beside_new("ls", "m.vol") == (0, "1\n2\n", "")
+    assert mismatched("ls", "m.vol") == (0, "1\n2\n", "")
 
 
-def test_swapped_disks(run: Runner, tmp_path: Path) -> None:
+def test_bricks_in_each_others_place_get_swap_hint(run: Runner, tmp_path: Path) -> None:
     assert run("mkdir", "m.vol:/d")[0] == 0
     (tmp_path / "a").rename(tmp_path / "c")
     (tmp_path / "b").rename(tmp_path / "a")
@@ -93,18 +93,18 @@ def test_swapped_disks(run: Runner, tmp_path: Path) -> None:
     assert "accept" not in run("ls", "m.vol")[2]
 
 
-def test_a_copy_that_goes_while_it_is_accepted(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def goes(*args: object) -> None:
+def test_disconnect_during_accept_suggests_retrying(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def disconnect(*args: object) -> None:
         raise fail(errno.ENOTCONN, "b")
 
     assert run("mkdir", "m.vol:/d")[0] == 0
-    monkeypatch.setattr(Afr, "accept", goes)
+    monkeypatch.setattr(Afr, "accept", disconnect)
 
-    told = "volgraph: b: it cannot be reached now\nhint: when it is back, repeat this command\n"
-    assert run("accept", "m.vol", "b") == (1, "", told)
+    message = "volgraph: b: it cannot be reached now\nhint: when it is back, repeat this command\n"
+    assert run("accept", "m.vol", "b") == (1, "", message)
 
 
-def test_a_copy_whose_filling_is_interrupted(run: Runner, tmp_path: Path) -> None:
+def test_interrupted_accept_prints_retry_hint_and_heal_completes_it(run: Runner, tmp_path: Path) -> None:
     slow = "volume slow\n  type debug/delay-gen\n  option delay-percentage 100\n  option delay-duration 20000\n"
     slow += "  option enable create,mknod,writev\n  subvolumes b\nend-volume\nvolume mirror\n"
     spec = (
@@ -123,7 +123,7 @@ def test_a_copy_whose_filling_is_interrupted(run: Runner, tmp_path: Path) -> Non
     assert run("status", "--check", "m.vol")[0] == 0
 
 
-def test_some_files_of_a_copy_that_is_filled_are_shown_and_the_others_counted_by_folder(
+def test_accept_lists_first_files_and_summarizes_rest_by_directory(
     run: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(30):
@@ -140,7 +140,7 @@ def test_some_files_of_a_copy_that_is_filled_are_shown_and_the_others_counted_by
     assert counts.startswith(f"{5 + sum(more)} healed, 0 pending")
 
 
-def test_what_waits_for_a_copy_does_not_hide_what_brings_it_back(run: Runner, tmp_path: Path) -> None:
+def test_long_pending_list_is_truncated_above_offline_hint(run: Runner, tmp_path: Path) -> None:
     assert run("ls", "m.vol")[0] == 0
     (tmp_path / "b").rename(tmp_path / "unplugged")
     for number in range(30):
@@ -156,7 +156,7 @@ def test_what_waits_for_a_copy_does_not_hide_what_brings_it_back(run: Runner, tm
         assert len([line for line in run("heal", option, "m.vol")[1].splitlines() if line.startswith("pending")]) > 30
 
 
-def test_each_object_has_a_line_if_a_person_wants_the_list(run: Runner, tmp_path: Path) -> None:
+def test_list_flag_prints_every_healed_object(run: Runner, tmp_path: Path) -> None:
     for number in range(30):
         (tmp_path / "a" / f"{number}").write_text("photo")
     _, out, _ = run("accept", "--list", "m.vol", "b")
@@ -164,17 +164,17 @@ def test_each_object_has_a_line_if_a_person_wants_the_list(run: Runner, tmp_path
     assert {f"healed       /{number}  on b" for number in range(30)} <= set(out.splitlines())
 
 
-def test_deep_folders_are_counted_as_part_of_those_above_if_there_are_many() -> None:
-    some = DirectoryCounts("pending")
+def test_many_subdirectories_are_summarized_under_their_ancestor() -> None:
+    counts = DirectoryCounts("pending")
     for number in range(50):
-        some.add(f"/photos/{number}/trip/x.jpg", "  on b")
-    some.add("/top", "  on b")
+        counts.add(f"/photos/{number}/trip/x.jpg", "  on b")
+    counts.add("/top", "  on b")
 
-    assert list(some.lines()) == ["pending      1 more in /  on b", "pending      50 more in /photos  on b"]
+    assert list(counts.lines()) == ["pending      1 more in /  on b", "pending      50 more in /photos  on b"]
 
 
 @pytest.mark.skipif(not AS_ROOT, reason="NOT RUN: needs root, to make a file of root")
-def test_a_file_of_root_on_the_disks_of_a_user(run: Runner, mirror_folder: Path) -> None:
+def test_root_owned_file_on_user_brick_gets_chown_hint(run: Runner, mirror_folder: Path) -> None:
     assert run("scrub", "m.vol")[0] == 0  # loads what the ordinary user could not
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -185,26 +185,26 @@ def test_a_file_of_root_on_the_disks_of_a_user(run: Runner, mirror_folder: Path)
             os.chown(folder / copy, USER.pw_uid, USER.pw_gid)
 
         def healed_by_user() -> str:
-            with redirect_stdout(io.StringIO()) as said:
+            with redirect_stdout(io.StringIO()) as output:
                 status = main(["heal", "--set", f"dir={folder}", "--verify", f"{folder}/m.vol"])
-            return f"{status}\n{said.getvalue()}"
+            return f"{status}\n{output.getvalue()}"
 
         assert in_a_process_of_its_own(healed_by_user)[0] == "0"
         (folder / "a/f").write_text("made by root")
         status, *lines = in_a_process_of_its_own(healed_by_user).splitlines()
-        (told,) = [line for line in lines if "belongs to root" in line]
-        chown = told.partition(": sudo ")[2].partition(";")[0]
+        (message,) = [line for line in lines if "belongs to root" in line]
+        chown = message.partition(": sudo ")[2].partition(";")[0]
 
         assert status == "1"
-        assert told == f"a: {folder}/a/f belongs to root: sudo {chown}; then heal again"
+        assert message == f"a: {folder}/a/f belongs to root: sudo {chown}; then heal again"
         subprocess.run(["sh", "-c", chown], check=True)
-        said = in_a_process_of_its_own(healed_by_user)
-        assert said[0] == "0", said
+        output = in_a_process_of_its_own(healed_by_user)
+        assert output[0] == "0", output
         assert (folder / "b/f").read_text() == "made by root"
 
 
 @pytest.mark.parametrize("words", ["ls m.vol", "status --format json m.vol", "heal --format json m.vol"])
-def test_a_hint_names_the_spec_with_its_options(
+def test_hint_names_spec_with_its_options(
     run: Runner, mirror_folder: Path, caplog: pytest.LogCaptureFixture, words: str
 ) -> None:
     assert run("mkdir", "m.vol:/d")[0] == 0

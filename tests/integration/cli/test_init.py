@@ -34,7 +34,7 @@ def in_tmp_path(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("members", "source"), [("ab", "a"), ("ab", "b"), ("abc", "b"), ("abc", "c")])
-def test_files_are_copied_to_the_other_members(members, source):
+def test_init_copies_existing_files_to_other_members(members, source):
     fill(source)
     Path(source).chmod(0o750)
     succeeds("init", "m.vol", *members)
@@ -44,7 +44,7 @@ def test_files_are_copied_to_the_other_members(members, source):
     succeeds("status", "--check", "m.vol")
 
 
-def test_empty_directories_may_differ_in_mode():
+def test_init_accepts_empty_members_with_different_modes():
     for name, mode in (("a", 0o700), ("b", 0o755), ("c", 0o775)):
         Path(name).mkdir()
         Path(name).chmod(mode)
@@ -54,7 +54,7 @@ def test_empty_directories_may_differ_in_mode():
 
 
 @pytest.mark.parametrize("spec", ["-my #1 $spec.vol", "m.yaml"])
-def test_odd_paths(spec):
+def test_init_handles_special_characters_in_paths(spec):
     members = ['it\'s "a" #1', "${b} `c` \\", "~", "volume", "./a:b", os.fsdecode(b"caf\xe9")]
     fill(members[0])
     succeeds("init", "--", spec, *members)
@@ -62,7 +62,7 @@ def test_odd_paths(spec):
     assert [files_in(member) for member in members] == [FILES] * len(members)
 
 
-def test_a_symlinked_member_is_resolved():
+def test_symlinked_member_is_resolved():
     fill("real")
     os.symlink("real", "link")
     succeeds("init", "m.vol", "link", "b")
@@ -72,7 +72,7 @@ def test_a_symlinked_member_is_resolved():
     assert files_in("b") == FILES
 
 
-def test_a_spec_moves_with_the_members_below_it():
+def test_spec_and_members_can_be_moved_together():
     fill("old/a")
     succeeds("init", "old/m.vol", "old/a", "old/b")
     os.rename("old", "new")
@@ -95,7 +95,7 @@ def test_several_members_with_files_are_merged_only_on_request():
     succeeds("init", "--resume", "m.vol")
 
 
-def test_a_pool_adopts_the_files_of_all_members():
+def test_pool_adopts_files_of_all_members():
     fill("a")
     fill("b", {"letter": "other"})
     assert "letter.from-b" in succeeds("init", "--pool", "p.vol", "a", "b", "c")
@@ -107,7 +107,7 @@ def test_a_pool_adopts_the_files_of_all_members():
     succeeds("status", "--check", "p.vol")
 
 
-def test_a_local_tree():
+def test_init_tree_groups_local_members_and_copies_files():
     fill("d")
     succeeds("init", "--tree", "t.vol", *"abcde")
 
@@ -117,7 +117,7 @@ def test_a_local_tree():
     succeeds("status", "--check", "t.vol")
 
 
-def test_a_dry_run_prints_the_spec_and_changes_nothing():
+def test_dry_run_prints_spec_and_changes_nothing():
     fill("a")
     before = snapshot()
     printed = succeeds("init", "--dry-run", "--mount", "mnt", "m.vol", "a", "b")
@@ -128,7 +128,7 @@ def test_a_dry_run_prints_the_spec_and_changes_nothing():
 
 
 @pytest.mark.parametrize("shape", [[], ["--pool"], ["--tree"]])
-def test_trash_and_offsite(shape):
+def test_init_sets_up_working_trash_and_offsite_copy(shape):
     fill("a")
     succeeds("init", *shape, "--trash", "--offsite", "far", "m.vol", *"abcd")
     succeeds("heal", "m.vol")
@@ -139,7 +139,7 @@ def test_trash_and_offsite(shape):
     assert succeeds("cat", "m.vol:/letter") == "dear"
 
 
-def test_a_bucket_is_written_to_the_spec_below_the_trash():
+def test_init_places_bucket_follower_below_the_trash():
     pytest.importorskip("obstore")
     printed = succeeds("init", "--dry-run", "--trash", "--offsite", "s3://bucket/my photos", "m.vol", "a")
 
@@ -147,7 +147,7 @@ def test_a_bucket_is_written_to_the_spec_below_the_trash():
     assert ([*trash.children], [*offsite.children], offsite.url) == ([offsite], [mirror], "s3://bucket/my photos")
 
 
-def test_the_examples_of_the_guide(tmp_path):
+def test_init_examples_of_the_guide_create_their_specs(tmp_path):
     shell(dict(code_blocks("docs/guide/command-line.md"))["sh"], tmp_path)
 
     assert {path.stem for path in Path().glob("*.vol")} == {"photos", "films", "big", "work"}
@@ -169,7 +169,7 @@ sys.exit(main(["init", "m.vol", "a", "b"]))
 
 
 @pytest.mark.parametrize("signal", ["SIGKILL", "SIGINT"])
-def test_an_interrupted_copy_never_serves_alone_and_resumes(signal):
+def test_partly_filled_replica_never_serves_alone_and_init_resumes(signal):
     files = {f"{'d/' * depth}f": "text" for depth in range(20)}
     fill("a", files)
     done = subprocess.run(
@@ -192,7 +192,7 @@ def test_an_interrupted_copy_never_serves_alone_and_resumes(signal):
     succeeds("status", "--check", "m.vol")
 
 
-def test_resuming_a_volume_in_use_brings_no_deleted_file_back():
+def test_init_resume_does_not_resurrect_deleted_files():
     fill("a", {"f": "text"})
     succeeds("init", "m.vol", "a", "b")
     os.rename("a", "unplugged")
@@ -237,7 +237,7 @@ def test_resuming_a_volume_in_use_brings_no_deleted_file_back():
         "m.vol a b --offsite unknown://bucket",
     ],
 )
-def test_refusals_change_nothing(words):
+def test_init_refuses_unsafe_paths_without_changing_anything(words):
     fill("a")
     fill("full")
     fill("full.namespace")
@@ -264,12 +264,12 @@ def test_refusals_change_nothing(words):
         ("--resume", "m.vol", "a", "b"),
     ],
 )
-def test_invalid_command_lines(words):
+def test_invalid_init_arguments_exit_2(words):
     refused(*words, status=2)
 
 
 @pytest.mark.parametrize("member", ["disk/deep/a", "disk/deep/a/trip", "disk"])
-def test_a_brick_of_another_volume_is_refused(member):
+def test_brick_of_another_volume_is_refused(member):
     fill("disk/deep/a")
     succeeds("init", "old.vol", "disk/deep/a", "b")
 
@@ -277,7 +277,7 @@ def test_a_brick_of_another_volume_is_refused(member):
         assert "another volume" in refused(*options, "new.vol", member, "c", "d")
 
 
-def test_an_unreadable_directory_is_refused_by_name(monkeypatch):
+def test_unreadable_directory_is_refused_by_name(monkeypatch):
     def scandir(path, real=os.scandir):
         if str(path).endswith("/a/trip"):
             raise PermissionError(errno.EACCES, "denied", path)
@@ -289,7 +289,7 @@ def test_an_unreadable_directory_is_refused_by_name(monkeypatch):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to become another user")
-def test_an_ordinary_user_mirrors_disks_with_an_unreadable_lost_and_found():
+def test_unprivileged_init_tolerates_unreadable_lost_and_found():
     script = """
 import os, sys
 from volgraph.command import main
@@ -313,7 +313,7 @@ def one_free_mib(monkeypatch):
 
 
 @pytest.mark.usefixtures("one_free_mib")
-def test_space_is_checked_first_for_all_replicas_of_a_file_system():
+def test_space_check_sums_replicas_on_one_file_system():
     fill("a", {"big": os.urandom(350_000).hex()})
     os.link("a/big", "a/link")
     with open("a/sparse", "wb") as file:
@@ -388,7 +388,7 @@ def remote(*directories):
 
 @pytest.fixture
 def follow_steps():
-    """A function that starts the servers as the output of init says, and runs its last command."""
+    """A function that starts the servers as init's output instructs, and runs its last command."""
     servers = []
 
     def follow(output):
@@ -406,7 +406,7 @@ def follow_steps():
             server.terminate()
 
 
-def test_the_printed_commands_finish_a_mirror_with_a_server(follow_steps):
+def test_printed_commands_finish_mirror_with_server(follow_steps):
     fill("it's $here")
     output = succeeds("init", "my photos.vol", "it's $here", *remote("far #1"))
     assert {stat.S_IMODE(path.stat().st_mode) for path in Path().glob("*.vol")} == {0o600}
@@ -418,14 +418,14 @@ def test_the_printed_commands_finish_a_mirror_with_a_server(follow_steps):
     succeeds("status", "--check", "my photos.vol")
 
 
-def test_the_printed_commands_finish_a_pool_with_a_server(follow_steps):
+def test_printed_commands_finish_pool_with_server(follow_steps):
     fill("far")
     assert follow_steps(succeeds("init", "--pool", "p.vol", "near", *remote("far"))).returncode == 0
 
     assert succeeds("cat", "p.vol:/trip/beach.jpg") == "sand"
 
 
-def test_the_printed_commands_finish_an_offsite_server(follow_steps):
+def test_printed_commands_finish_offsite_server(follow_steps):
     fill("a")
     done = follow_steps(succeeds("init", "--offsite", *remote("far"), "m.vol", "a"))
 
@@ -434,7 +434,7 @@ def test_the_printed_commands_finish_an_offsite_server(follow_steps):
     assert {name: Path("far", name).read_text() for name in FILES} == FILES
 
 
-def test_the_printed_commands_finish_a_tree(follow_steps):
+def test_printed_commands_finish_tree(follow_steps):
     fill("d")
     done = follow_steps(succeeds("init", "--tree", "t.vol", *remote(*"abcd")))
 
@@ -459,7 +459,7 @@ def test_files_on_a_server_are_merged_only_on_request(follow_steps, shape):
 
 
 @pytest.mark.parametrize("options", [["--merge"], ["--pool"]])
-def test_a_server_with_a_brick_of_another_volume_is_refused(follow_steps, options):
+def test_server_with_brick_of_another_volume_is_refused(follow_steps, options):
     fill("a")
     output = succeeds("init", *options, "m.vol", "a", *remote("b"))
     fill("b", {"theirs": "text"})
@@ -470,7 +470,7 @@ def test_a_server_with_a_brick_of_another_volume_is_refused(follow_steps, option
     assert (files_in("a"), files_in("b")) == (FILES, {"theirs": "text"})
 
 
-def test_the_space_of_a_server_is_checked_before_the_copy(follow_steps, monkeypatch):
+def test_space_of_server_is_checked_before_copy(follow_steps, monkeypatch):
     fill("a")
     output = succeeds("init", "m.vol", "a", *remote("b"))
     monkeypatch.setattr("volgraph.cli.init._bytes_by_holders", lambda *args: Counter({frozenset("a"): 1 << 60}))
@@ -479,7 +479,7 @@ def test_the_space_of_a_server_is_checked_before_the_copy(follow_steps, monkeypa
     assert (done.returncode, "not enough space" in done.stderr, files_in("b")) == (1, True, {})
 
 
-def test_a_lost_client_spec_lacks_only_the_password(follow_steps):
+def test_recovered_client_spec_lacks_only_the_password(follow_steps):
     fill("a")
     members = ["a", *remote("b")]
     follow_steps(succeeds("init", "m.vol", *members))
@@ -505,7 +505,7 @@ def test_a_lost_client_spec_lacks_only_the_password(follow_steps):
         ("/фото /b", "disk1 disk2"),
     ],
 )
-def test_names(members, names):
+def test_member_names_derive_from_path_or_host(members, names):
     assert [each.name for each in with_names([*map(parse_member, members.split())])] == names.split()
 
 
@@ -516,7 +516,7 @@ def test_members_on_one_host_get_different_ports():
         parse_member("localhost://a")
 
 
-def test_each_server_has_its_own_password_and_listens_on_loopback_if_that_is_its_address():
+def test_generated_servers_get_distinct_passwords_and_matching_bind_addresses():
     specs = Specs("m.vol")
     specs.mirror([Member("/a", "localhost", 24007, "a"), Member("/b", "nas.invalid", 24007, "b")])
 

@@ -60,7 +60,7 @@ def follow_hints(text):
 
 
 @pytest.mark.parametrize("words", ["a b", "a b c", "--tree a b c d e", "--pool a b c", "--pool a"])
-def test_layout_is_restored_in_any_order_without_writing_to_a_brick(words):
+def test_import_recovers_layout_in_any_order_without_writing_bricks(words):
     create(*words.split())
     before = snapshot()
     done = command("init", "m.vol", *[each for each in reversed(words.split()) if len(each) == 1])
@@ -85,7 +85,7 @@ SECOND = "films type cluster/afr subvolumes C D"
         ("abcd", [MIRROR, SECOND, "all type cluster/unify option namespace films subvolumes photos"]),
     ],
 )
-def test_custom_names_and_layouts_are_kept(members, nodes, options):
+def test_import_keeps_custom_names_and_layouts(members, nodes, options):
     create_from(members, *nodes, options=options)
     succeeds("init", "m.vol", *members)
 
@@ -105,7 +105,7 @@ def test_stale_member_stays_stale_at_another_path():
     assert files_in("a") == files_in("b") == {"trip/beach.jpg": "sand"}
 
 
-def test_volume_in_use_is_refused_but_a_neighbour_in_use_is_no_obstacle():
+def test_import_refuses_busy_volume_but_ignores_busy_neighbour():
     create("--pool", "a", "b")
     succeeds("init", "--pool", "other.vol", "c")
     with volgraph.open_sync("other.vol"):
@@ -147,12 +147,12 @@ def test_hints_recover_from_a_lost_spec_and_a_dead_disk(words, survivors):
 
 
 @pytest.mark.parametrize(("members", "missing"), [("ab", ["pair2"]), ("c", ["pair1", "d"]), ("ad", ["b", "c"])])
-def test_part_of_a_tree_is_not_taken_for_a_volume(members, missing):
+def test_import_of_partial_tree_marks_missing_members(members, missing):
     create("--tree", *"abcd")
     assert re.findall(r"/FILL-IN/(\w+)", incomplete(*members).stdout) == missing
 
 
-def test_namespace_elsewhere_is_named_as_a_member():
+def test_import_needs_relocated_namespace_as_an_argument():
     create("--pool", "a", "b")
     os.rename("lost.namespace", "index")
     assert "namespace" in refused("m.vol", "a", "b")
@@ -188,7 +188,7 @@ def test_members_of_two_volumes_are_refused(shape, other_shape):
     assert "one volume" in refused(*shape, "m.vol", "a", "d")
 
 
-def test_replaced_disk_is_refused():
+def test_import_refuses_replaced_disk():
     create("a", "b")
     os.rename("b", "old")
     os.mkdir("b")
@@ -198,7 +198,7 @@ def test_replaced_disk_is_refused():
         assert "/old was replaced" in refused("m.vol", *members)
 
 
-def test_clones_are_refused():
+def test_import_refuses_cloned_bricks():
     create("a", "b")
     shutil.copytree("b", "clone", symlinks=True)
     assert "clones" in refused("m.vol", "a", "b", "clone")
@@ -215,7 +215,7 @@ CIPHER = "type features/cipher option key-file key subvolumes"
         [MIRROR, "shard type features/shard option shard-block-size 4MB subvolumes photos"],
     ],
 )
-def test_content_transforms_are_left_to_complete(nodes):
+def test_import_of_cipher_or_shard_prints_spec_to_complete(nodes):
     succeeds("keygen", "key")
     create_from("ab", *nodes)
 
@@ -254,5 +254,5 @@ def test_old_trash_items_survive_the_import():
     assert (last_year / "letter").read_text() == "dear"
 
 
-def test_example_of_the_guide(tmp_path):
+def test_lost_spec_guide_example_ends_healthy(tmp_path):
     assert "healthy" in shell(dict(code_blocks("docs/guide/lost-spec.md"))["sh"], tmp_path)

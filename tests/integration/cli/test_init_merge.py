@@ -77,7 +77,7 @@ def merge_tree():
 
 @pytest.mark.parametrize("how", [merge, merge_tree, join])
 @pytest.mark.parametrize(("new", "old", "text"), [("a", "b", CURRENT), ("b", "a", CURRENT), ("b", "a", "")])
-def test_newer_prefix_survives(how, new, old, text):
+def test_merge_keeps_newer_file_that_is_prefix_of_older(how, new, old, text):
     fill(new, {"keys": text})
     fill(old, {"keys": BACKUP})
     os.utime(f"{old}/keys", (1e9, 1e9))
@@ -101,7 +101,7 @@ def test_newer_prefix_of_a_large_file_survives_a_lookup():
 @pytest.mark.parametrize("how", [merge, merge_tree, accept, join, scrub, read_then_scrub])
 @pytest.mark.parametrize(("old", "new"), ["ab", "ba"])
 @pytest.mark.parametrize("text", ["one two", "other"])
-def test_newer_namesake_leaves_other_hard_links_unchanged(how, old, new, text):
+def test_merging_newer_file_leaves_other_hard_links_unchanged(how, old, new, text):
     fill(old, {"d/log": "one"})
     os.link(f"{old}/d/log", f"{old}/d/snapshot")
     os.utime(f"{old}/d/log", (1e9, 1e9))
@@ -127,7 +127,7 @@ def test_equal_hard_links_merge_without_conflict(how, mtime):
     assert all(os.path.samefile(f"{member}/f", f"{member}/g") for member in "ab")
 
 
-def test_older_prefix_is_completed():
+def test_merge_extends_older_file_that_is_prefix_of_newer():
     fill("a", {"log": "one"})
     fill("b", {"log": "one two"})
     os.utime("a/log", (1e9, 1e9))
@@ -191,7 +191,7 @@ def set_owner(path):
 @pytest.mark.parametrize("how", [merge, resume, join])
 @pytest.mark.parametrize("path", [".", "d"])
 @pytest.mark.parametrize("change", [set_acl, pytest.param(set_owner, marks=as_root)])
-def test_directories_of_different_users_are_merged_only_once_they_match(how, path, change):
+def test_merge_refuses_directories_until_owners_and_acls_match(how, path, change):
     for member in "ab":
         fill(member, {f"d/{member}": "text"})
         Path(member, path).chmod(0o750)
@@ -223,7 +223,7 @@ def test_heal_after_a_lookup_restricts_the_whole_path(path):
 
 @pytest.mark.parametrize("path", ["", "d"])
 @pytest.mark.parametrize("change", [set_acl, pytest.param(set_owner, marks=as_root)])
-def test_heal_copies_between_directories_of_different_users_only_after_resolve(path, change):
+def test_heal_merges_directories_with_different_access_only_after_resolve(path, change):
     for member in "ab":
         fill(member, {f"d/{member}": "text"})
     Path("b", path).chmod(0o750)
@@ -262,7 +262,7 @@ def test_join_neither_exposes_a_private_disk_nor_restricts_the_volume():
 
 @pytest.mark.parametrize("how", [merge, merge_tree, join])
 @pytest.mark.parametrize("text", ["same", "same, and more"])
-def test_private_file_is_not_replaced_by_a_public_namesake(how, text):
+def test_merge_never_replaces_private_file_with_public_one(how, text):
     fill("a", {"f": "same"})
     fill("b", {"f": text})
     os.utime("a/f", (1e9, 1e9))

@@ -1,4 +1,4 @@
-"""`volgraph mount -o`, as people, fstab, mount(8) and systemd write it."""
+"""`volgraph mount -o`, as written by users, fstab, mount(8) and systemd."""
 
 import argparse
 
@@ -16,13 +16,13 @@ def parsed(*words: str) -> argparse.Namespace:
     return args
 
 
-def test_repeated_options_accumulate() -> None:
+def test_repeated_mount_options_accumulate() -> None:
     args = parsed("-o", "ro,cache=1", "-o", "allow_other,noexec", "-o", "cache=5,wait=60")
     assert (args.flags, args.allow_other, args.cache, args.wait, args.patient) == ({"ro", "noexec"}, True, 5, 60, True)
 
 
 @pytest.mark.parametrize(("flag", "opposite"), [("ro", "rw"), ("noexec", "exec"), ("sync", "async")])
-def test_the_later_of_two_opposites_wins(flag: str, opposite: str) -> None:
+def test_last_of_two_opposite_mount_options_wins(flag: str, opposite: str) -> None:
     assert parsed("-o", f"{opposite},{flag},defaults").flags == {flag}
     assert parsed("-o", flag, "-o", opposite).flags == set()
 
@@ -37,13 +37,13 @@ def test_options_for_other_programs_are_ignored(capsys: pytest.CaptureFixture[st
 
 
 @pytest.mark.parametrize("option", ["suid", "dev", "context=system_u:object_r:tmp_t"])
-def test_an_unsupported_option_is_accepted_with_a_warning(option: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unsupported_option_is_accepted_with_warning(option: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert parsed("-o", option).flags == set()
     assert f"option {option.partition('=')[0]} is not supported" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "message"),
     [
         ("ro,chache=5", "option 'chache': did you mean cache?"),
         ("allow-other", "option 'allow-other': did you mean allow_other?"),
@@ -52,6 +52,6 @@ def test_an_unsupported_option_is_accepted_with_a_warning(option: str, capsys: p
         ("read_only", "option 'read_only': choose from ro, noexec, .*, cache, wait"),
     ],
 )
-def test_an_unknown_option_is_refused(text: str, told: str) -> None:
-    with pytest.raises(argparse.ArgumentTypeError, match=told):
+def test_unknown_mount_option_is_refused_with_suggestion(text: str, message: str) -> None:
+    with pytest.raises(argparse.ArgumentTypeError, match=message):
         parse_options(text)

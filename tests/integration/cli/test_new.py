@@ -14,30 +14,30 @@ from volgraph.command import main
 from volgraph.testing import CheckFailed
 
 
-def run(*arguments: str, site: Path, folder: Path) -> subprocess.CompletedProcess[str]:
+def run(*arguments: str, site: Path, directory: Path) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(site), str(ROOT)))}
     return subprocess.run(
-        [sys.executable, "-m", *arguments], cwd=folder, env=environment, capture_output=True, text=True
+        [sys.executable, "-m", *arguments], cwd=directory, env=environment, capture_output=True, text=True
     )
 
 
-def test_a_new_translator_passes_its_own_tests_and_is_found_once_installed(
+def test_generated_translator_installs_and_passes_its_own_tests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, install: Callable[[Path], Path]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert main(["new", "my-cipher"]) == 0
     package = tmp_path / "volgraph-my-cipher"
     site = install(package)
-    tested = run("pytest", "-q", "-p", "no:cacheprovider", site=site, folder=package)
-    explained = run("volgraph", "explain", "features/my-cipher", site=site, folder=tmp_path)
-    checked = run("volgraph", "check", "example.vol", site=site, folder=package)
+    tested = run("pytest", "-q", "-p", "no:cacheprovider", site=site, directory=package)
+    explained = run("volgraph", "explain", "features/my-cipher", site=site, directory=tmp_path)
+    checked = run("volgraph", "check", "example.vol", site=site, directory=package)
 
     assert tested.returncode == 0, tested.stdout  # pytest succeeds only if it found tests
     assert "largest" in explained.stdout
     assert checked.stdout == "example.vol: ok, 2 volumes, top my-cipher\n"
 
 
-def test_a_new_program_survives_a_loss_of_power_until_an_fsync_is_taken_out(
+def test_generated_program_passes_crash_test_only_with_its_fsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -52,20 +52,20 @@ def test_a_new_program_survives_a_loss_of_power_until_an_fsync_is_taken_out(
         runpy.run_path("my-lost-notes/test_my_lost_notes.py")["test_notes_survive"]()
 
 
-@pytest.mark.parametrize(("options", "folder"), [([], "volgraph-a1"), (["--program"], "a1")])
-def test_its_readme_names_every_file(
-    options: list[str], folder: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("options", "directory"), [([], "volgraph-a1"), (["--program"], "a1")])
+def test_generated_readme_lists_every_file(
+    options: list[str], directory: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     main(["new", *options, "a1"])
-    package = tmp_path / folder
+    package = tmp_path / directory
     text = (package / "README.md").read_text()
 
     assert [name for name in os.listdir(package) if name != "README.md" and f"`{name}`" not in text] == []
 
 
 @pytest.mark.parametrize("name", ["", "A", "1a", "a_b", "-a", "a-", "a--b", "../a", "a/b", "a b", "é", "a" * 61])
-def test_a_name_that_cannot_be_one_is_a_wrong_command_line(
+def test_new_refuses_invalid_package_name(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -75,12 +75,12 @@ def test_a_name_that_cannot_be_one_is_a_wrong_command_line(
     assert capsys.readouterr().err.startswith(f"volgraph: invalid name: {name}")
 
 
-def test_a_program_is_not_named_like_a_module_of_python(capsys: pytest.CaptureFixture[str]) -> None:
+def test_new_refuses_standard_library_module_name(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["new", "--program", "json"]) == 2
     assert capsys.readouterr().err.startswith("volgraph: Python has a module named json")
 
 
-def test_what_is_there_already_is_left_alone(
+def test_new_refuses_existing_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -92,7 +92,7 @@ def test_what_is_there_already_is_left_alone(
 
 
 @pytest.mark.parametrize("name", ["trash", "read-only", "arbiter"])
-def test_a_new_translator_takes_no_type_of_glusterfs(name, tmp_path, monkeypatch, capsys):
+def test_generated_translator_avoids_glusterfs_type_names(name, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert main(["new", name]) == 0
     assert f"of the type features/my-{name}" in capsys.readouterr().out

@@ -46,27 +46,27 @@ end-volume
 
 
 class Served:
-    """A brick that a process of its own serves, in a folder; and the mirror over it."""
+    """A brick served by a subprocess, and the spec of a mirror that uses it."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.port = 0
         self.process: subprocess.Popen[str] | None = None
         for name in ("near", "far"):
-            (folder / name).mkdir()
-        (folder / "served.vol").write_text(SERVED)
-        (folder / "m.vol").write_text(MIRROR)
+            (directory / name).mkdir()
+        (directory / "served.vol").write_text(SERVED)
+        (directory / "m.vol").write_text(MIRROR)
 
     def start(self) -> str:
         self.process = subprocess.Popen(
-            [*VOLGRAPH, "serve", *self.settings, "served.vol"], cwd=self.folder, stdout=subprocess.PIPE, text=True
+            [*VOLGRAPH, "serve", *self.settings, "served.vol"], cwd=self.directory, stdout=subprocess.PIPE, text=True
         )
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
         self.port = int(line.rsplit(":", 1)[1])
         return line
 
-    def end(self, number: int) -> int:
+    def stop(self, number: int) -> int:
         assert self.process is not None
         assert self.process.stdout is not None
         self.process.send_signal(number)
@@ -76,7 +76,7 @@ class Served:
 
     @property
     def settings(self) -> list[str]:
-        return [f"--set=dir={self.folder}", f"--set=port={self.port}"]
+        return [f"--set=dir={self.directory}", f"--set=port={self.port}"]
 
 
 @pytest.fixture
@@ -87,19 +87,19 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Served]:
     yield served
     assert served.process is not None
     if served.process.poll() is None:
-        served.end(signal.SIGKILL)
+        served.stop(signal.SIGKILL)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_serve_says_where_it_listens_and_ends_in_order_when_told(tmp_path: Path, number: int) -> None:
+def test_serve_prints_address_and_exits_cleanly_on_signal(tmp_path: Path, number: int) -> None:
     served = Served(tmp_path)
     line = served.start()
 
     assert re.fullmatch(r"serving brick on 127\.0\.0\.1:\d+\n", line)
-    assert served.end(number) == 0
+    assert served.stop(number) == 0
 
 
-def test_serve_tells_once_what_check_warns_of(tmp_path: Path) -> None:
+def test_serve_prints_spec_warnings_once(tmp_path: Path) -> None:
     (tmp_path / "s.vol").write_text(
         "volume m\n  type storage/memory\nend-volume\nvolume server\n  type protocol/server\n  option listen-port 0\n"
         "  option auth.login.m.allow anna\n  option auth.login.ana.password secret\n  subvolumes m\nend-volume\n"
@@ -114,16 +114,14 @@ def test_serve_tells_once_what_check_warns_of(tmp_path: Path) -> None:
     assert error.count("anna cannot log in: set auth.login.anna.password") == 1
 
 
-def test_serving_a_spec_without_a_server_is_a_wrong_command_line(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_serve_without_server_volume_is_a_usage_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "m.vol").write_text("volume m\n  type storage/memory\nend-volume\n")
     status = main(["serve", str(tmp_path / "m.vol")])
 
     assert (status, "nothing to serve" in capsys.readouterr().err) == (2, True)
 
 
-def test_a_port_that_is_taken_is_one_line(served: Served, tmp_path: Path) -> None:
+def test_serve_reports_busy_port_in_one_line(served: Served, tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     (tmp_path / "other/far").mkdir()
     again = subprocess.run(
@@ -139,7 +137,7 @@ def test_a_port_that_is_taken_is_one_line(served: Served, tmp_path: Path) -> Non
     assert again.stderr.count("\n") == 1
 
 
-def test_a_brick_that_is_lost_and_comes_back_is_told_and_healed(
+def test_killed_server_is_reported_and_healed_after_restart(
     served: Served, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def run(command: str, *arguments: str) -> tuple[int, str]:
@@ -151,7 +149,7 @@ def test_a_brick_that_is_lost_and_comes_back_is_told_and_healed(
     (tmp_path / "text").write_text("first\n")
     run("cp", "text", "m.vol:/text")
     up = run("status", "m.vol")
-    served.end(signal.SIGKILL)
+    served.stop(signal.SIGKILL)
     (tmp_path / "text").write_text("second\n")
     run("cp", "text", "m.vol:/text")
     run("cp", "text", "m.vol:/new")
@@ -170,7 +168,7 @@ def test_a_brick_that_is_lost_and_comes_back_is_told_and_healed(
         assert (tmp_path / "far" / name).read_text() == "second\n"
 
 
-def test_a_conflict_names_a_server_to_bring_back_only_if_it_is_away(
+def test_conflict_listing_warns_about_offline_server(
     served: Served, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def info(spec: str) -> str:
@@ -185,16 +183,16 @@ def test_a_conflict_names_a_server_to_bring_back_only_if_it_is_away(
     main(["scrub", *served.settings, "three.vol"])
     capsys.readouterr()
     all_up = info("three.vol")
-    served.end(signal.SIGKILL)
-    one_away = info("three.vol")
+    served.stop(signal.SIGKILL)
+    one_offline = info("three.vol")
 
-    for out in (all_up, one_away):
+    for out in (all_up, one_offline):
         assert "conflict     /f  (the versions differ)\n" in out
     assert "bring back" not in all_up
-    assert "warning: far is offline" in one_away
+    assert "warning: far is offline" in one_offline
 
 
-def test_a_reader_that_ends_early_causes_no_error(tmp_path: Path) -> None:
+def test_cat_into_closed_pipe_exits_silently(tmp_path: Path) -> None:
     (tmp_path / "brick").mkdir()
     (tmp_path / "brick/big").write_bytes(bytes(8 << 20))
     spec = tmp_path / "p.vol"
@@ -212,7 +210,7 @@ def test_a_reader_that_ends_early_causes_no_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&-", "<&- >&- 2>&-"])
-def test_a_stream_that_is_closed_is_no_trouble(tmp_path: Path, closed: str) -> None:
+def test_commands_tolerate_closed_standard_streams(tmp_path: Path, closed: str) -> None:
     (tmp_path / "brick").mkdir()
     (tmp_path / "brick/f").write_bytes(bytes(100_000))
     (tmp_path / "p.vol").write_text(
@@ -228,7 +226,7 @@ def test_a_stream_that_is_closed_is_no_trouble(tmp_path: Path, closed: str) -> N
     assert (tmp_path / "brick/f").read_bytes() == bytes(100_000)
 
 
-def test_names_are_printed_whatever_the_encoding_of_the_output(tmp_path: Path) -> None:
+def test_ls_prints_names_regardless_of_output_encoding(tmp_path: Path) -> None:
     (tmp_path / "brick").mkdir()
     for name in ("é".encode(), b"\xff", b"plain"):
         Path(os.fsdecode(os.fsencode(tmp_path / "brick") + b"/" + name)).touch()
@@ -243,15 +241,15 @@ def test_names_are_printed_whatever_the_encoding_of_the_output(tmp_path: Path) -
     assert done.stdout == "plain\né\n".encode() + b"\xff\n"
 
 
-def test_an_interrupt_has_status_130_and_no_traceback(tmp_path: Path) -> None:
+def test_sigint_exits_130_without_traceback(tmp_path: Path) -> None:
     (tmp_path / "m.vol").write_text(MIRROR)
     (tmp_path / "near").mkdir()
-    with socket.create_server(("127.0.0.1", 0)) as mute:
-        settings = [f"--set=dir={tmp_path}", f"--set=port={mute.getsockname()[1]}"]
+    with socket.create_server(("127.0.0.1", 0)) as silent_server:
+        settings = [f"--set=dir={tmp_path}", f"--set=port={silent_server.getsockname()[1]}"]
         process = subprocess.Popen(
             [*VOLGRAPH, "ls", "--wait", "60", *settings, "m.vol"], cwd=tmp_path, stderr=subprocess.PIPE, text=True
         )
-        caller, _ = mute.accept()  # now the client waits, and no answer comes
+        caller, _ = silent_server.accept()  # the client now waits for a reply that never comes
         with caller:
             process.send_signal(signal.SIGINT)
             _, error = process.communicate(timeout=30)
@@ -260,7 +258,7 @@ def test_an_interrupt_has_status_130_and_no_traceback(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
-def test_an_interrupted_tour_cleans_up(tmp_path: Path, number: int) -> None:
+def test_interrupted_full_demo_cleans_up(tmp_path: Path, number: int) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     demo = subprocess.Popen(
         [*VOLGRAPH, "demo", "--all"], env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE
@@ -278,7 +276,7 @@ def test_an_interrupted_tour_cleans_up(tmp_path: Path, number: int) -> None:
         os.kill(server, 0)
 
 
-def test_the_tour_passes_its_checks_and_cleans_up(tmp_path: Path) -> None:
+def test_full_demo_passes_its_checks_and_cleans_up(tmp_path: Path) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     demo = subprocess.run(
         [*VOLGRAPH, "demo", "--all", "--files", "60"], env=environment, capture_output=True, text=True
@@ -317,7 +315,7 @@ def running_demo(directory: Path, *flags: str, command: list[str] = VOLGRAPH) ->
     assert list(directory.iterdir()) == []
 
 
-def test_the_default_demo_passes_its_checks_in_under_60_lines(tmp_path: Path) -> None:
+def test_default_demo_passes_its_checks_in_under_60_lines(tmp_path: Path) -> None:
     with running_demo(tmp_path) as demo:
         output, errors = demo.communicate()
 
@@ -327,7 +325,7 @@ def test_the_default_demo_passes_its_checks_in_under_60_lines(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(("number", "command"), [(signal.SIGTERM, "serve"), (signal.SIGINT, "cp")])
-def test_an_interrupted_default_demo_cleans_up(tmp_path: Path, number: int, command: str) -> None:
+def test_interrupted_default_demo_cleans_up(tmp_path: Path, number: int, command: str) -> None:
     with running_demo(tmp_path) as demo:
         assert any(line.startswith(f"   $ volgraph {command}") for line in demo.stdout)
         demo.send_signal(number)
@@ -336,7 +334,7 @@ def test_an_interrupted_default_demo_cleans_up(tmp_path: Path, number: int, comm
     assert (demo.returncode, errors) == (128 + number, "")
 
 
-def test_the_tree_demo_heals_all_eight_bricks(tmp_path: Path) -> None:
+def test_tree_demo_heals_all_eight_bricks(tmp_path: Path) -> None:
     with running_demo(tmp_path, "--tree") as demo:
         output, errors = demo.communicate()
 
@@ -350,7 +348,7 @@ def test_the_tree_demo_heals_all_eight_bricks(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("number", "after"), [(signal.SIGTERM, "   process "), (signal.SIGINT, "== Copy")])
-def test_an_interrupted_tree_demo_cleans_up(tmp_path: Path, number: int, after: str) -> None:
+def test_interrupted_tree_demo_cleans_up(tmp_path: Path, number: int, after: str) -> None:
     with running_demo(tmp_path, "--tree") as demo:
         assert demo.stdout is not None
         assert any(line.startswith(after) for line in demo.stdout)
@@ -369,7 +367,7 @@ sys.exit(command.main(sys.argv[1:]))
 """
 
 
-def test_a_tree_demo_whose_server_fails_to_start_cleans_up(tmp_path: Path) -> None:
+def test_tree_demo_whose_server_fails_to_start_cleans_up(tmp_path: Path) -> None:
     with running_demo(tmp_path, "--tree", command=[sys.executable, "-c", BROKEN_INNER_NODES]) as demo:
         _, errors = demo.communicate()
 
@@ -380,8 +378,8 @@ def test_a_tree_demo_whose_server_fails_to_start_cleans_up(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("command", [["cp", "file", "m.vol:/f"], ["ls", "m.vol:/"], ["df", "m.vol"]])
-def test_a_command_that_works_without_a_copy_says_so_in_one_line(mirror_folder: Path, command: list[str]) -> None:
-    """An empty folder stands where the disk of `b` was mounted."""
+def test_command_warns_once_about_unavailable_replica(mirror_folder: Path, command: list[str]) -> None:
+    """The disk of `b` is unmounted, which leaves an empty mount point."""
 
     def run(*args: str) -> str:
         done = subprocess.run([*VOLGRAPH, *args, f"--set=dir={mirror_folder}"], capture_output=True, text=True)
@@ -411,7 +409,7 @@ sys.exit(main(["status", "m.vol"]))
 
 
 @pytest.mark.parametrize("module", ["argparse", "volgraph.cli", "volgraph.graph.types"])
-def test_ctrl_c_while_a_command_is_loaded_ends_it_quietly(module: str, tmp_path: Path) -> None:
+def test_sigint_during_imports_exits_130_silently(module: str, tmp_path: Path) -> None:
     program = [sys.executable, "-c", INTERRUPTED_AT_IMPORT, module]
     done = subprocess.run(program, cwd=tmp_path, capture_output=True, text=True)
 

@@ -19,7 +19,7 @@ POOL = "volume pool\n  type cluster/unify\n  option namespace names\n  subvolume
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Files on two disks; `d/x` is on b."""
     monkeypatch.chdir(tmp_path)
     for name in DISKS:
@@ -32,31 +32,31 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def run(folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
+def run(workdir: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
     capsys.readouterr()
     return runner(capsys)
 
 
-def test_a_disk_is_emptied_left_out_and_taken_in_again(run: Runner, folder: Path) -> None:
+def test_drained_disk_can_be_removed_and_added_back(run: Runner, workdir: Path) -> None:
     status, out, error = run("drain", "pool.vol", "b")
     assert (status, error) == (0, "")
     assert out.splitlines()[:2] == ["moved 1 file, 1 B", "b is empty"]
     assert printed_commands(out) == ["volgraph drain --undo pool.vol b"]
-    assert (folder / "a/d/x").read_text() == "X"
-    assert not (folder / "b/d/x").exists()
-    (folder / "pool.vol").write_text(BRICKS + POOL.format("a"))
+    assert (workdir / "a/d/x").read_text() == "X"
+    assert not (workdir / "b/d/x").exists()
+    (workdir / "pool.vol").write_text(BRICKS + POOL.format("a"))
     assert run("cat", "pool.vol:/d/x")[:2] == (0, "X")
-    (folder / "pool.vol").write_text(BRICKS + POOL.format("a b"))
+    (workdir / "pool.vol").write_text(BRICKS + POOL.format("a b"))
     assert run("drain", "--undo", "pool.vol", "b") == (0, "b gets new files again\n", "")
     why = "no disk is more than 5 % above the overall usage, or the spec allows no emptier disk for its files"
     assert run("balance", "pool.vol") == (0, f"moved 0 files, 0 B\n{why}\n", "")
 
 
-def test_a_disk_that_had_no_files_when_the_names_were_built_may_not_be_mounted(run: Runner, folder: Path) -> None:
+def test_adopt_reports_empty_disk_as_possibly_unmounted(run: Runner, workdir: Path) -> None:
     for name in ("a", "b", "names"):
-        rmtree(folder / name)
-        (folder / name).mkdir()
-    (folder / "b/film").write_text("")
+        rmtree(workdir / name)
+        (workdir / name).mkdir()
+    (workdir / "b/film").write_text("")
     status, out, _ = run("adopt", "pool.vol")
     assert status == 0
     assert [line.split()[:2] for line in out.splitlines()[1:] if "hint:" not in line] == [
@@ -66,53 +66,53 @@ def test_a_disk_that_had_no_files_when_the_names_were_built_may_not_be_mounted(r
     assert printed_commands(out) == ["volgraph accept pool.vol a", "volgraph adopt pool.vol"]
 
 
-def test_what_stays_is_named_with_the_reason(run: Runner, folder: Path) -> None:
-    (folder / "b/by-hand").write_text("")
+def test_drain_lists_unmoved_files_with_the_reason(run: Runner, workdir: Path) -> None:
+    (workdir / "b/by-hand").write_text("")
     status, out, _ = run("drain", "pool.vol", "b")
     assert status == 1
     assert "stays        /by-hand  (it is not in the namespace; run volgraph adopt to add it)\n" in out
     assert printed_commands(out) == ["volgraph drain pool.vol b"]
 
 
-def test_wrong_names_are_told_with_the_right_ones(run: Runner, folder: Path) -> None:
+def test_drain_and_balance_explain_unknown_disk_or_missing_pool(run: Runner, workdir: Path) -> None:
     status, _, error = run("drain", "pool.vol", "c")
     assert (status, error) == (1, "volgraph: no cluster/unify has a child 'c'\nhint: use one of a, b\n")
-    (folder / "disk.vol").write_text(BRICKS)
+    (workdir / "disk.vol").write_text(BRICKS)
     for words in (("drain", "disk.vol", "b"), ("balance", "disk.vol")):
         assert "has no cluster/unify" in run(*words)[2]
 
 
-def test_a_dead_disk_is_forgotten_and_its_files_can_be_removed(run: Runner, folder: Path) -> None:
+def test_forgotten_pool_disk_files_are_lost_until_it_returns(run: Runner, workdir: Path) -> None:
     assert printed_commands(run("forget", "pool.vol", "b")[2]) == ["volgraph drain pool.vol b"]
-    (folder / "b").rename(folder / "dead")
+    (workdir / "b").rename(workdir / "dead")
     status, out, _ = run("forget", "pool.vol", "b")
     assert (status, out.splitlines()[0]) == (0, "b is forgotten")
-    (folder / "pool.vol").write_text(BRICKS + POOL.format("a"))
+    (workdir / "pool.vol").write_text(BRICKS + POOL.format("a"))
     status, out, _ = run("heal", "pool.vol")
     assert "lost         /d/x" in out
-    (folder / "dead").rename(folder / "b")
-    (folder / "pool.vol").write_text(BRICKS + POOL.format("a b"))
+    (workdir / "dead").rename(workdir / "b")
+    (workdir / "pool.vol").write_text(BRICKS + POOL.format("a b"))
     with volgraph.open_sync("pool.vol") as volume:  # the disk was found again
         assert volume.read_bytes("/d/x") == b"X"
 
 
-def beside(*words: str) -> str:
-    """What a command prints in a process of its own."""
+def output_of(*words: str) -> str:
+    """Run a command in a subprocess, and return its output."""
     return command_process(*words).stdout
 
 
-def test_a_disk_of_a_unify_is_ejected_while_a_program_goes_on(run: Runner, folder: Path) -> None:
+def test_pool_stays_writable_while_a_disk_is_ejected(run: Runner, workdir: Path) -> None:
     with volgraph.connect_sync("pool.vol") as vol:
-        assert beside("eject", "pool.vol", "b").startswith("b is ejected")
+        assert output_of("eject", "pool.vol", "b").startswith("b is ejected")
         vol.write_text("/d/new", "new")
-        assert (sorted(vol.listdir("/d")), (folder / "a/d/new").read_text()) == (["new", "x"], "new")
-        assert beside("eject", "--undo", "pool.vol", "b") == "b is in use again\n"
+        assert (sorted(vol.listdir("/d")), (workdir / "a/d/new").read_text()) == (["new", "x"], "new")
+        assert output_of("eject", "--undo", "pool.vol", "b") == "b is in use again\n"
     assert run("cat", "pool.vol:/d/x")[:2] == (0, "X")
 
 
-def test_status_says_what_to_type_if_the_names_are_lost_under_a_program(run: Runner, folder: Path) -> None:
+def test_status_suggests_adopt_when_open_pool_loses_its_namespace(run: Runner, workdir: Path) -> None:
     with volgraph.connect_sync("pool.vol") as vol:
         assert vol.listdir("/") == ["d"]
-        rmtree(folder / "names")
-        (folder / "names").mkdir()
-        wait_until(lambda: "volgraph adopt pool.vol" in beside("status", "pool.vol"), "the hint")
+        rmtree(workdir / "names")
+        (workdir / "names").mkdir()
+        wait_until(lambda: "volgraph adopt pool.vol" in output_of("status", "pool.vol"), "the hint")

@@ -1,4 +1,4 @@
-"""What is left to read of a disk that was full, when the other one is lost."""
+"""Rescuing files from a replica that ran out of space, after the other replica is lost."""
 
 import errno
 import os
@@ -8,7 +8,7 @@ from tests.support.sharing.scene import write_mirror_spec
 from volgraph.command import main
 
 
-def test_a_part_of_a_file_is_named_when_one_copy_is_saved(tmp_path, monkeypatch, capsys):
+def test_cp_from_one_replica_warns_about_partial_file(tmp_path, monkeypatch, capsys):
     spec = write_mirror_spec(tmp_path)
 
     def full(*args):

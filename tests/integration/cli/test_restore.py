@@ -58,7 +58,7 @@ def lose_both_disks():
         os.mkdir(name)
 
 
-def test_the_target_is_taken_over_only_by_a_complete_restore_or_on_request(workdir, run):
+def test_target_takeover_needs_complete_restore_or_anyway_flag(workdir, run):
     lose_both_disks()
     (workdir / "far/docs/two").unlink()
     status, output = run("heal", "v.vol")
@@ -94,11 +94,11 @@ def test_the_target_is_taken_over_only_by_a_complete_restore_or_on_request(workd
         (("--top", "mirror", "v.vol"), 1),
     ],
 )
-def test_a_bad_request_is_refused(workdir, run, words, status):
+def test_invalid_restore_arguments_are_refused(workdir, run, words, status):
     assert run("restore", *words)[0] == status
 
 
-def test_a_missing_target_directory_leaves_the_volume_usable_and_is_reported(workdir, run):
+def test_missing_target_is_reported_and_volume_stays_usable(workdir, run):
     assert lag(run)["in_sync"]
     (workdir / "far").rename(workdir / "unplugged")
 
@@ -107,7 +107,7 @@ def test_a_missing_target_directory_leaves_the_volume_usable_and_is_reported(wor
     assert not lag(run)["in_sync"]
 
 
-def test_the_mount_point_of_an_unmounted_target_is_filled_only_on_request(workdir, run):
+def test_unmounted_target_is_filled_only_after_accept(workdir, run):
     (workdir / "far").rename(workdir / "unplugged")
     (workdir / "far").mkdir()
 
@@ -120,7 +120,7 @@ def test_the_mount_point_of_an_unmounted_target_is_filled_only_on_request(workdi
     assert lag(run)["in_sync"]
 
 
-def test_a_keeper_resumes_when_the_target_is_back_and_restores_for_other_processes(workdir, run):
+def test_keeper_resumes_after_target_outage_and_serves_restores(workdir, run):
     write_spec(workdir, delay="0")
     (workdir / "far").rename(workdir / "unplugged")
     log = workdir / "log"
@@ -296,7 +296,7 @@ def test_hints_for_lost_pool_files_put_restore_before_discard(flag, pool, run):
     assert run("cat", "v.vol:/x", "v.vol:/y") == (0, "xy")
 
 
-def test_the_demo_passes_its_checks(tmp_path):
+def test_offsite_demo_passes_its_checks(tmp_path):
     done = subprocess.run(
         [*VOLGRAPH, "demo", "--offsite"], env={**os.environ, "TMPDIR": str(tmp_path)}, capture_output=True, text=True
     )

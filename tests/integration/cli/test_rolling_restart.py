@@ -143,7 +143,7 @@ def writing(vol):
 
 
 @pytest.mark.parametrize(("healer", "number"), [("off", signal.SIGTERM), ("on", signal.SIGKILL)])
-def test_rolling_restart_under_a_writer_loses_no_write_or_lock(cluster, spec, tmp_path, healer, number):
+def test_rolling_restart_loses_no_write_or_lock(cluster, spec, tmp_path, healer, number):
     with volgraph.open_sync(cluster.mirror("abc", options={"self-heal-daemon": healer})) as vol:  # noqa: SIM117
         with writing(vol) as (records, advance):
             for name in "abc":
@@ -160,7 +160,7 @@ def test_rolling_restart_under_a_writer_loses_no_write_or_lock(cluster, spec, tm
     assert differences(tmp_path / "a", tmp_path / "b") == differences(tmp_path / "a", tmp_path / "c") == []
 
 
-def test_waits_for_servers_that_are_not_listening(cluster, spec):
+def test_until_healthy_waits_for_stopped_servers(cluster, spec):
     cluster.stop("c")
     assert outstanding(spec) == {("offline", "c")}
     cluster.stop("b")
@@ -169,7 +169,7 @@ def test_waits_for_servers_that_are_not_listening(cluster, spec):
     assert_becomes_healthy(spec)
 
 
-def test_waits_for_a_client_that_has_not_reconnected(cluster, spec):
+def test_until_healthy_waits_for_client_to_reconnect(cluster, spec):
     cluster.stop("c")
     with volgraph.open_sync(cluster.mirror("abc", {"reconnect-interval": 1000})):
         cluster.start("c")
@@ -177,7 +177,7 @@ def test_waits_for_a_client_that_has_not_reconnected(cluster, spec):
     assert_becomes_healthy(spec)
 
 
-def test_waits_until_a_client_has_reacquired_its_lock(cluster, spec, monkeypatch):
+def test_until_healthy_waits_for_lock_reacquisition(cluster, spec, monkeypatch):
     monkeypatch.setattr("volgraph.translators.cluster.afr.locks.posix.RETRY_SECONDS", 15)
     cluster.stop("c")
     with volgraph.open_sync(spec) as vol, vol.open("/new", "w") as file, file.lock():
@@ -189,7 +189,7 @@ def test_waits_until_a_client_has_reacquired_its_lock(cluster, spec, monkeypatch
         file.fsync()
 
 
-def test_waits_for_a_client_that_has_not_noticed_the_restart(cluster, spec):
+def test_until_healthy_waits_for_client_unaware_of_restart(cluster, spec):
     idle = "import signal, sys, volgraph\nwith volgraph.open_sync(sys.argv[1]): print(flush=True); signal.pause()"
     client = cluster.spawn(sys.executable, "-c", idle, spec)
     assert client.stdout.readline()
@@ -202,7 +202,7 @@ def test_waits_for_a_client_that_has_not_noticed_the_restart(cluster, spec):
 
 
 @pytest.mark.parametrize("served", [False, True], ids=["nested", "behind-a-server"])
-def test_waits_for_and_heals_an_inner_mirror(cluster, tmp_path, served):
+def test_until_healthy_waits_for_and_heals_inner_mirror(cluster, tmp_path, served):
     cluster.add(*"abc")
     inner = cluster.mirror("abc", name="inner")
     if served:
@@ -220,7 +220,7 @@ def test_waits_for_and_heals_an_inner_mirror(cluster, tmp_path, served):
     assert (tmp_path / "c/file").read_bytes() == b"new"
 
 
-def test_names_a_frozen_server(cluster, spec):
+def test_until_healthy_reports_frozen_server_as_offline(cluster, spec):
     cluster.processes["c"].send_signal(signal.SIGSTOP)
     assert ("offline", "c") in outstanding(spec, "--wait", "1")
 
@@ -262,14 +262,14 @@ def test_split_brain_fails_without_waiting_for_the_timeout(local_spec, tmp_path)
     assert [(tmp_path / name / "file").read_text() for name in "ab"] == ["without b", "without a"]
 
 
-def test_the_guides_recipe_stops_at_the_first_failure(local_spec, tmp_path):
+def test_documented_restart_recipe_stops_at_first_failure(local_spec, tmp_path):
     (recipe,) = (text for _, text in code_blocks("docs/guide/servers.md") if "--until-healthy" in text)
     restart = "restart() { echo $1 >>restarted; [ $1 = srv1 ] || rm client.vol; }\n"
     done = subprocess.run(["sh", "-c", restart + recipe], cwd=tmp_path, env=shell_environment(), timeout=HANG_SECONDS)
     assert (done.returncode, (tmp_path / "restarted").read_text().split()) == (1, ["srv1", "srv2"])
 
 
-def test_suspect_brick_is_scrubbed(local_spec, tmp_path):
+def test_until_healthy_scrubs_suspect_brick(local_spec, tmp_path):
     owner = tmp_path / "b/.glusterfs/volgraph.owner"
     owner.write_bytes(owner.read_bytes().replace(b"suspect 0", b"suspect 1"))
     (tmp_path / "b/file").write_bytes(b"")  # lost with the power
@@ -277,7 +277,7 @@ def test_suspect_brick_is_scrubbed(local_spec, tmp_path):
     assert (tmp_path / "b/file").read_bytes() == b"old"
 
 
-def test_blank_disk_is_not_filled(local_spec, tmp_path):
+def test_until_healthy_does_not_fill_blank_disk(local_spec, tmp_path):
     shutil.rmtree(tmp_path / "b")
     (tmp_path / "b").mkdir()
     assert ("blank", "b") in outstanding(local_spec)

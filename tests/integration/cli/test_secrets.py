@@ -69,7 +69,7 @@ def test_commands_redact_secret_and_unused_parameters(as_yaml: bool) -> None:
     assert redacted(["--set=a=overridden", "--set=n=1"]) == ["--set=a=VALUE", "--set=n=1"]
 
 
-def test_a_parameter_that_is_secret_in_one_spec_stays_secret() -> None:
+def test_parameter_that_is_secret_in_one_spec_stays_secret() -> None:
     for options in (["key ${a}"], ["key x", "label ${a}"]):
         link(parse(keyed(*options), params={"a": SECRET}), TYPES)
 

@@ -37,7 +37,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
     return runner(capsys)
 
 
-def test_check_says_what_it_found_of_each_spec(run: Runner) -> None:
+def test_check_reports_a_result_for_each_spec(run: Runner) -> None:
     assert run("check", "good.vol") == (0, "good.vol: ok, 2 volumes, top top\n", "")
     status, out, error = run("check", "bad.vol", "missing.vol", "good.vol")
 
@@ -53,7 +53,7 @@ def test_check_says_what_it_found_of_each_spec(run: Runner) -> None:
     ]
 
 
-def test_check_tells_warnings_and_goes_on(run: Runner, tmp_path: Path) -> None:
+def test_check_succeeds_despite_warnings(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "w.vol").write_text(GOOD + "volume io\n  type performance/io-threads\n  subvolumes a\nend-volume\n")
     status, out, error = run("check", "w.vol")
 
@@ -71,17 +71,17 @@ def test_check_tells_warnings_and_goes_on(run: Runner, tmp_path: Path) -> None:
         ("subvolumes a b c", ""),
     ],
 )
-def test_check_says_if_a_mirror_mirrors_nothing(run: Runner, tmp_path: Path, line: str, warning: str) -> None:
+def test_check_warns_about_mirror_without_redundancy(run: Runner, tmp_path: Path, line: str, warning: str) -> None:
     bricks = "".join(f"volume {name}\n  type storage/memory\nend-volume\n" for name in "abc")
     (tmp_path / "m.vol").write_text(f"{bricks}volume mirror\n  type cluster/afr\n  {line}\nend-volume\n")
     status, _, error = run("check", "m.vol")
 
-    told = [each for each in error.splitlines() if "volume mirror:" in each]
-    assert (status, len(told)) == (0, bool(warning))
+    output = [each for each in error.splitlines() if "volume mirror:" in each]
+    assert (status, len(output)) == (0, bool(warning))
     assert warning in error
 
 
-def test_check_touches_no_disk(run: Runner, tmp_path: Path) -> None:
+def test_check_does_not_create_brick_directory(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "p.vol").write_text(f"volume p\n  type storage/posix\n  option directory {tmp_path}/none\nend-volume\n")
 
     assert run("check", "p.vol")[0] == 0
@@ -96,13 +96,13 @@ def test_check_touches_no_disk(run: Runner, tmp_path: Path) -> None:
         ("link", "is"),
         ("one/inside", "lies inside"),
         ("link/inside/deeper", "lies inside"),
-        ("../{folder}/one/not-there-yet", "lies inside"),
+        ("../{directory}/one/not-there-yet", "lies inside"),
     ],
 )
 def test_check_finds_bricks_that_share_a_directory(second: str, how: str, run: Runner, tmp_path: Path) -> None:
     (tmp_path / "one" / "inside").mkdir(parents=True)
     (tmp_path / "link").symlink_to("one")
-    second = second.format(folder=tmp_path.name)
+    second = second.format(directory=tmp_path.name)
     bricks = [
         f"volume {name}\n type storage/posix\n option directory {where}\nend-volume\n"
         for name, where in (("a", "one"), ("b", second))
@@ -118,14 +118,14 @@ def test_check_finds_bricks_that_share_a_directory(second: str, how: str, run: R
     assert error.endswith("  hint: give each brick its own directory, outside the others\n")
 
 
-def test_check_takes_bricks_beside_each_other(run: Runner, tmp_path: Path) -> None:
+def test_check_accepts_sibling_bricks_with_common_name_prefix(run: Runner, tmp_path: Path) -> None:
     bricks = [f"volume {name}\n type storage/posix\n option directory {name}\nend-volume\n" for name in ("a", "ab")]
     (tmp_path / "m.vol").write_text("".join(bricks) + "volume m\n type cluster/afr\n subvolumes a ab\nend-volume\n")
 
     assert run("check", "m.vol")[:2] == (0, "m.vol: ok, 3 volumes, top m\n")
 
 
-def test_check_takes_the_looser_dialect_and_another_top_when_told(run: Runner, tmp_path: Path) -> None:
+def test_check_honours_dialect_and_top_options(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "old.vol").write_text("volume m\n  option size-limit 1MB\n  type storage/memory\nend-volume\n")
 
     assert run("check", "old.vol")[0] == 1
@@ -134,15 +134,14 @@ def test_check_takes_the_looser_dialect_and_another_top_when_told(run: Runner, t
     assert "no volume 'b'" in run("check", "--top", "b", "good.vol")[2]
 
 
-def test_a_parameter_that_a_spec_does_not_have_is_a_warning(run: Runner) -> None:
-    """A parameter that the spec does not use is a mistake of the person who gives it."""
+def test_check_warns_about_unused_parameter(run: Runner) -> None:
     status, out, error = run("check", "--set", "dir=/mine", "good.vol")
 
     assert (status, out.startswith("good.vol: ok")) == (0, True)
     assert error == "good.vol: warning: parameter dir: no ${dir} in this spec\n"
 
 
-def test_show_draws_every_form(run: Runner) -> None:
+def test_show_renders_every_format(run: Runner) -> None:
     assert run("show", "good.vol")[1] == "top (debug/trace)\n└── a (storage/memory)\n"
     assert run("show", "--format", "mermaid", "good.vol")[1].startswith("graph TD\n")
     assert run("show", "--format", "dot", "good.vol")[1].startswith("digraph volume {\n")
@@ -151,7 +150,7 @@ def test_show_draws_every_form(run: Runner) -> None:
     assert volspec.parse_yaml(run("show", "--format", "yaml", "good.vol")[1]) == parse(GOOD)
 
 
-def test_a_spec_that_is_shown_with_a_password_comes_with_a_warning(run: Runner, tmp_path: Path) -> None:
+def test_show_warns_when_output_contains_a_password(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "s.vol").write_text(
         f"{GOOD}volume server\n  type protocol/server\n  option auth.login.top.allow anna\n"
         "  option auth.login.anna.password secret\n  subvolumes top\nend-volume\n"
@@ -161,7 +160,7 @@ def test_a_spec_that_is_shown_with_a_password_comes_with_a_warning(run: Runner, 
     assert run("show", "--format", "vol", "good.vol")[2] == ""
 
 
-def test_check_finds_certificates_that_are_not_there(run: Runner, tmp_path: Path) -> None:
+def test_check_warns_about_missing_certificate_file(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "client.pem").touch(0o600)
     given = {"own-cert": "client.pem", "private-key": "client.pem", "ca-list": "authorty.pem"}
     options = "".join(f"  option transport.socket.ssl-{key} {tmp_path}/{file}\n" for key, file in given.items())
@@ -175,14 +174,14 @@ def test_check_finds_certificates_that_are_not_there(run: Runner, tmp_path: Path
     assert f"{tmp_path}/authorty.pem does not exist on this machine: correct transport.socket.ssl-ca-list" in error
 
 
-def test_show_of_a_broken_spec_is_its_diagnosis(run: Runner) -> None:
+def test_show_prints_diagnostic_for_invalid_spec(run: Runner) -> None:
     status, out, error = run("show", "bad.vol")
 
     assert (status, out) == (1, "")
     assert error.startswith("bad.vol:3:10: ")
 
 
-def test_explain_lists_all_types_and_tells_all_about_one(run: Runner) -> None:
+def test_explain_lists_all_types_or_details_one(run: Runner) -> None:
     status, listed, _ = run("explain")
     lines = listed.splitlines()
 
@@ -190,7 +189,7 @@ def test_explain_lists_all_types_and_tells_all_about_one(run: Runner) -> None:
     assert lines[0].split() == ["TYPE", "WHAT", "IT", "DOES"]
     assert {"cluster/afr", "storage/posix", "protocol/server"} <= {line.split()[0] for line in lines}
     assert not [line for line in lines if "cannot load" in line]
-    _, told, _ = run("explain", "storage/posix")
+    _, output, _ = run("explain", "storage/posix")
     for part in (
         "directory",
         "required",
@@ -199,10 +198,10 @@ def test_explain_lists_all_types_and_tells_all_about_one(run: Runner) -> None:
         "every fop but ipc, getspec",
         "subvolumes  none",
     ):
-        assert part in told
+        assert part in output
 
 
-def test_a_type_is_explained_by_its_last_name_too(run: Runner, tmp_path: Path) -> None:
+def test_explain_accepts_type_name_without_category(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "more.py").write_text(PLUGIN)
 
     assert run("explain", "afr") == run("explain", "cluster/afr")
@@ -217,12 +216,12 @@ def test_a_type_is_explained_by_its_last_name_too(run: Runner, tmp_path: Path) -
 def test_every_type_can_be_explained(run: Runner) -> None:
     for line in run("explain")[1].splitlines()[1:]:
         name = line.split()[0]
-        status, told, error = run("explain", name)
-        assert (status, error, told.startswith(f"{name}  (")) == (0, "", True)
-        assert "end-volume" in told, "an example"
+        status, output, error = run("explain", name)
+        assert (status, error, output.startswith(f"{name}  (")) == (0, "", True)
+        assert "end-volume" in output, "an example"
 
 
-def test_an_unknown_type_has_a_nearest_one(run: Runner) -> None:
+def test_explain_suggests_nearest_match_for_unknown_type(run: Runner) -> None:
     assert run("explain", "storage/posx") == (
         2,
         "",
@@ -230,7 +229,7 @@ def test_an_unknown_type_has_a_nearest_one(run: Runner) -> None:
     )
 
 
-def test_a_plugin_has_the_type_it_says_or_is_given_or_its_class_name(run: Runner, tmp_path: Path) -> None:
+def test_plugin_type_comes_from_argument_attribute_or_class_name(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "my_plugin.py").write_text(PLUGIN)
 
     assert "Reads loudly." in run("explain", "--plugin", "my_plugin:LoudReader", "features/loud-reader")[1]
@@ -241,7 +240,7 @@ def test_a_plugin_has_the_type_it_says_or_is_given_or_its_class_name(run: Runner
 
 
 @pytest.mark.parametrize("reference", ["my_plugin:NotOne", "my_plugin:Nothing", "nowhere:Class", "my_plugin", ":", ""])
-def test_a_plugin_that_is_none_is_a_wrong_command_line(run: Runner, tmp_path: Path, reference: str) -> None:
+def test_invalid_plugin_reference_is_a_usage_error(run: Runner, tmp_path: Path, reference: str) -> None:
     (tmp_path / "my_plugin.py").write_text(PLUGIN)
     status, out, error = run("explain", "--plugin", reference)
 
@@ -251,26 +250,26 @@ def test_a_plugin_that_is_none_is_a_wrong_command_line(run: Runner, tmp_path: Pa
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "output"),
     [
         ("def (", "cannot load broken:Broken: invalid syntax (broken.py, line 1)"),
         ("import nowhere", "cannot load broken:Broken: No module named 'nowhere'"),
         ("\nraise RuntimeError('first\\nsecond')", "cannot load broken:Broken: RuntimeError: first ("),
     ],
 )
-def test_a_plugin_that_breaks_is_one_line_that_says_where(run: Runner, tmp_path: Path, text: str, told: str) -> None:
+def test_plugin_import_failure_is_reported_in_one_line(run: Runner, tmp_path: Path, text: str, output: str) -> None:
     (tmp_path / "broken.py").write_text(text)
     status, out, error = run("explain", "--plugin", "broken:Broken")
 
     assert (status, out) == (2, "")
-    assert error.startswith(f"volgraph: --plugin broken:Broken: {told}")
+    assert error.startswith(f"volgraph: --plugin broken:Broken: {output}")
     assert error.count("\n") == 1
 
 
 @pytest.mark.parametrize(
     "arguments", [(), ("no-such-command",), ("check",), ("show", "--format", "png", "x"), ("demo", "--files", "1")]
 )
-def test_a_wrong_command_line_has_status_2(run: Runner, arguments: tuple[str, ...]) -> None:
+def test_usage_error_exits_2_and_points_to_help(run: Runner, arguments: tuple[str, ...]) -> None:
     status, out, error = run(*arguments)
 
     assert (status, out) == (2, "")
@@ -279,29 +278,29 @@ def test_a_wrong_command_line_has_status_2(run: Runner, arguments: tuple[str, ..
     assert error.count("\n") == 1
 
 
-def test_the_version_is_told(run: Runner) -> None:
+def test_version_flag_prints_the_version(run: Runner) -> None:
     assert run("--version") == (0, f"volgraph {__version__}\n", "")
 
 
-def test_names_are_not_broken_at_their_hyphens(run: Runner) -> None:
-    told = run("explain", "cluster/afr")[1]
+def test_explain_does_not_wrap_names_at_hyphens(run: Runner) -> None:
+    output = run("explain", "cluster/afr")[1]
 
-    assert not [line for line in told.splitlines() if line.startswith(" " * 12) and line.endswith("-")]
+    assert not [line for line in output.splitlines() if line.startswith(" " * 12) and line.endswith("-")]
 
 
-def test_help_has_status_0_and_says_what_every_command_does(run: Runner) -> None:
+def test_help_describes_every_command(run: Runner) -> None:
     status, out, _ = run("--help")
 
     assert status == 0
     assert sorted(re.findall(r"^  ([a-z]+)\s", out, re.MULTILINE)) == sorted(COMMANDS)
     for command in COMMANDS:
-        status, told, _ = run(command, "--help")
+        status, output, _ = run(command, "--help")
         assert status == 0
-        assert re.search(r"\n\n[A-Z](.|\n.)+[.]\n\n", told), told
+        assert re.search(r"\n\n[A-Z](.|\n.)+[.]\n\n", output), output
 
 
 @pytest.mark.parametrize("cluster", ["cluster/afr", "cluster/unify"])
-def test_two_clients_of_one_export_are_no_mirror(
+def test_check_flags_two_clients_of_the_same_export(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], cluster: str
 ) -> None:
     client = (
@@ -314,11 +313,11 @@ def test_two_clients_of_one_export_are_no_mirror(
     given = [("one", 7001, "brick"), ("two", 7001, "brick"), ("three", 7001, "other")]
     spec.write_text("".join(client.format(*each) for each in given) + mirror)
 
-    status, said = main(["check", str(spec)]), capsys.readouterr().err
+    status, error = main(["check", str(spec)]), capsys.readouterr().err
     if cluster == "cluster/afr":
         assert status == 1
-        assert "one and two are the same replica: both reach brick of 127.0.0.1:7001" in said
-        assert "give each replica its own server" in said
+        assert "one and two are the same replica: both reach brick of 127.0.0.1:7001" in error
+        assert "give each replica its own server" in error
     else:
         assert status == 0
-        assert "warning: volume two: it reaches brick of 127.0.0.1:7001, as one does" in said
+        assert "warning: volume two: it reaches brick of 127.0.0.1:7001, as one does" in error

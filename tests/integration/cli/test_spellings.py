@@ -113,7 +113,7 @@ def test_misuse_is_refused_before_the_spec_is_read(line):
 # --- help -------------------------------------------------------------------------------------------------------------
 
 
-def test_help_of_heal_names_the_released_flags_only_in_its_last_line():
+def test_heal_help_lists_released_flags_only_in_last_line():
     *body, last = run("heal --help").stdout.splitlines()
     hidden = {word.partition("=")[0] for word in HIDDEN.split()}
 

@@ -1,4 +1,4 @@
-"""The garbage collector waits while a command starts, and works again in one that takes long."""
+"""Garbage collection is paused while a command starts, and resumes if the command runs for long."""
 
 import subprocess
 import sys
@@ -12,11 +12,11 @@ import anyio
 from volgraph import command
 from volgraph.cli import files, startup as collector
 
-async def look(args, volume, where):
+async def report_gc(args, volume, where):
     await anyio.sleep(0.01)  # a timer that is due sooner runs first
     print(gc.isenabled(), gc.isenabled() and gc.get_freeze_count() > 0)
 
-files.ls = look
+files.ls = report_gc
 collector.SHORT_SECONDS = float(sys.argv[1])
 sys.argv = ["volgraph", "ls", "m.vol"]
 sys.exit(command.main())
@@ -24,7 +24,9 @@ sys.exit(command.main())
 
 
 @pytest.mark.parametrize(("short_seconds", "printed"), [("3600", "False False\n"), ("0", "True True\n")])
-def test_it_is_paused_for_a_short_command_only(tmp_path: Path, short_seconds: str, printed: str) -> None:
+def test_garbage_collection_stays_paused_only_for_short_commands(
+    tmp_path: Path, short_seconds: str, printed: str
+) -> None:
     (tmp_path / "m.vol").write_text("volume m\n  type storage/memory\nend-volume\n")
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, short_seconds], cwd=tmp_path, capture_output=True, text=True, check=True

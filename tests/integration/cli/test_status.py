@@ -37,7 +37,7 @@ def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
     return runner(capsys, "--set", f"dir={mirror_folder}")
 
 
-def told(run: Runner) -> dict[str, dict[str, Any]]:
+def status_by_name(run: Runner) -> dict[str, dict[str, Any]]:
     """The JSON status: every node by its name."""
     nodes, todo = {}, [json.loads(run("status", "--format", "json", "m.vol")[1])]
     while todo:
@@ -59,11 +59,11 @@ def tree(out: str) -> list[str]:
 # --- status ----------------------------------------------------------------------------------------------------------
 
 
-def test_status_shows_state_latency_and_room_of_each_brick(run: Runner, tmp_path: Path) -> None:
+def test_status_shows_state_latency_and_free_space_per_brick(run: Runner, tmp_path: Path) -> None:
     status, out, error = run("status", "m.vol")
     top, a, b = tree(out)
-    nodes = told(run)
-    room = os.statvfs(tmp_path)
+    nodes = status_by_name(run)
+    space = os.statvfs(tmp_path)
 
     assert status == 0
     assert NEW in error
@@ -75,16 +75,16 @@ def test_status_shows_state_latency_and_room_of_each_brick(run: Runner, tmp_path
     assert nodes["mirror"]["latency"] is None
     for name in "ab":
         assert 0 < nodes[name]["latency"] < 10
-        assert nodes[name]["size"] == room.f_blocks * room.f_frsize
+        assert nodes[name]["size"] == space.f_blocks * space.f_frsize
         assert 0 < nodes[name]["free"] <= nodes[name]["size"]
 
 
-def test_status_says_which_brick_is_down_and_why_and_what_it_has_missed(run: Runner, tmp_path: Path) -> None:
+def test_status_shows_offline_brick_with_reason_and_pending_count(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
     (tmp_path / "b").rename(tmp_path / "away")
     run("mkdir", "m.vol:/e")
     status, out, _ = run("status", "m.vol")
-    nodes = told(run)
+    nodes = status_by_name(run)
 
     assert status == 0
     (b,) = (line for line in out.splitlines() if line.startswith("└── b (storage/posix) down: "))
@@ -96,12 +96,12 @@ def test_status_says_which_brick_is_down_and_why_and_what_it_has_missed(run: Run
     assert run("status", "m.vol")[0] == 1
 
 
-def test_status_says_which_copy_is_behind(run: Runner, tmp_path: Path) -> None:
+def test_status_shows_which_replica_is_stale(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
     (tmp_path / "b").rename(tmp_path / "away")
     run("mkdir", "m.vol:/e")
     (tmp_path / "away").rename(tmp_path / "b")
-    nodes = told(run)
+    nodes = status_by_name(run)
 
     assert nodes["a"]["health"] == []
     assert nodes["b"]["health"] == [f"misses {nodes['mirror']['pending']}"]
@@ -110,16 +110,16 @@ def test_status_says_which_copy_is_behind(run: Runner, tmp_path: Path) -> None:
     assert b.startswith(f"└── b (storage/posix) up, misses {nodes['mirror']['pending']}, ")
 
 
-def test_status_says_what_a_mirror_waits_for_at_first_use(run: Runner, tmp_path: Path) -> None:
-    """A server that takes the connection, and says nothing."""
+def test_status_names_silent_server_that_blocks_first_use(run: Runner, tmp_path: Path) -> None:
+    """The server accepts the connection and never replies."""
     (tmp_path / "m.vol").write_text(
         "volume a\n  type storage/posix\n  option directory ${dir}/a\nend-volume\n"
         "volume far\n  type protocol/client\n  option remote-host 127.0.0.1\n  option remote-port ${port}\n"
         "  option remote-subvolume far\nend-volume\n"
         "volume mirror\n  type cluster/afr\n  subvolumes a far\nend-volume\n"
     )
-    with socket.create_server(("127.0.0.1", 0)) as mute:
-        given = ("--set", f"port={mute.getsockname()[1]}", "--wait", "0.3", "m.vol")
+    with socket.create_server(("127.0.0.1", 0)) as silent_server:
+        given = ("--set", f"port={silent_server.getsockname()[1]}", "--wait", "0.3", "m.vol")
         found = health(run, *given)
         status, _, error = run("ls", *given)
 
@@ -130,8 +130,8 @@ def test_status_says_what_a_mirror_waits_for_at_first_use(run: Runner, tmp_path:
     assert printed_commands(error) == commands(found) == ["volgraph serve SPEC"]
 
 
-def test_status_names_each_server_that_is_down_though_all_are_on_one_host(run: Runner, tmp_path: Path) -> None:
-    with socket.socket() as one, socket.socket() as two:  # nobody listens there, and nobody else gets these ports
+def test_status_lists_each_down_server_on_a_shared_host(run: Runner, tmp_path: Path) -> None:
+    with socket.socket() as one, socket.socket() as two:  # reserves two ports without listening
         servers = {}
         for name, taken in (("one", one), ("two", two)):
             taken.bind(("127.0.0.1", 0))
@@ -151,7 +151,7 @@ def test_status_names_each_server_that_is_down_though_all_are_on_one_host(run: R
         assert f"127.0.0.1:{port}" in finding.message
 
 
-def test_a_full_directory_beside_an_empty_one_is_told_with_what_to_do(run: Runner, tmp_path: Path) -> None:
+def test_empty_replica_beside_populated_one_gets_accept_hint(run: Runner, tmp_path: Path) -> None:
     """The first listing records it."""
     (tmp_path / "a/photos").mkdir()
     found = health(run)
@@ -165,7 +165,7 @@ def test_a_full_directory_beside_an_empty_one_is_told_with_what_to_do(run: Runne
     assert (tmp_path / "b/photos").is_dir()
 
 
-def test_a_copy_that_was_restored_from_a_backup_is_named_with_what_to_do(run: Runner, tmp_path: Path) -> None:
+def test_rolled_back_replica_is_reported_with_accept_hint(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "new").write_text("last week")
     assert run("cp", "new", "m.vol:/f")[0] == 0
     subprocess.run(["cp", "-a", "b", "backup"], check=True)
@@ -184,7 +184,7 @@ def test_a_copy_that_was_restored_from_a_backup_is_named_with_what_to_do(run: Ru
     assert tree(run("status", "m.vol")[1])[0] == "mirror (cluster/afr) up, 0 to be healed"
 
 
-def test_an_empty_mirror_and_one_that_is_to_be_healed_get_no_such_advice(run: Runner, tmp_path: Path) -> None:
+def test_empty_or_stale_mirror_gets_no_empty_replica_warning(run: Runner, tmp_path: Path) -> None:
     assert NEW in run("ls", "m.vol")[2]
     assert run("ls", "m.vol") == (0, "", "")
     (tmp_path / "b").rename(tmp_path / "away")
@@ -197,7 +197,7 @@ def test_an_empty_mirror_and_one_that_is_to_be_healed_get_no_such_advice(run: Ru
 
 
 @pytest.mark.anyio
-async def test_a_brick_that_is_suspect_or_full_says_so_here_and_behind_a_server(anyio_backend: str) -> None:
+async def test_probe_reports_brick_flags_from_health_and_lookup_xdata(anyio_backend: str) -> None:
     near, far = Memory("near"), Memory("far")
     near.health = "up, suspect, full"  # type: ignore[attr-defined]
     real = far.lookup
@@ -220,7 +220,7 @@ async def test_a_brick_that_is_suspect_or_full_says_so_here_and_behind_a_server(
 
 @pytest.mark.both_loops
 @pytest.mark.anyio
-async def test_a_silent_brick_delays_no_other_answer(anyio_backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silent_brick_does_not_block_probe_of_others(anyio_backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("volgraph.graph.status.diagnosis.PROBE_SECONDS", 0.05)
     slow, quick = Memory("slow"), Memory("quick")
 
@@ -236,7 +236,7 @@ async def test_a_silent_brick_delays_no_other_answer(anyio_backend: str, monkeyp
     assert [child.latency is None for child in probed.children] == [True, False]
 
 
-def test_a_node_is_one_line_whatever_is_known_of_it() -> None:
+def test_status_row_is_one_printable_line() -> None:
     node = NodeStatus("near", "storage/posix", "up", health=("suspect", "full"), latency=0.00123, size=2048, free=1024)
     down = NodeStatus("far", "protocol/client", "down", reason="host: \x1b[31mrefused\n")
 
@@ -244,14 +244,14 @@ def test_a_node_is_one_line_whatever_is_known_of_it() -> None:
     assert row_text(down) == "far (protocol/client) down: host: ?[31mrefused?"
 
 
-def test_a_latency_too_short_for_its_digits_is_not_told_as_none() -> None:
+def test_tiny_latency_is_shown_as_upper_bound() -> None:
     node = NodeStatus("near", "storage/posix", "up")
-    told = [row_text(attrs.evolve(node, latency=seconds)) for seconds in (0.0, 0.00004, 0.0001, 0.25)]
+    rows = [row_text(attrs.evolve(node, latency=seconds)) for seconds in (0.0, 0.00004, 0.0001, 0.25)]
 
-    assert [line.partition(" up, ")[2] for line in told] == ["<0.1 ms", "<0.1 ms", "0.1 ms", "250.0 ms"]
+    assert [line.partition(" up, ")[2] for line in rows] == ["<0.1 ms", "<0.1 ms", "0.1 ms", "250.0 ms"]
 
 
-def test_sizes_are_told_as_people_read_them() -> None:
+def test_sizes_are_formatted_in_binary_units() -> None:
     sizes = {0: "0 B", 1023: "1023 B", 1024: "1.0 KiB", 102_348: "99.9 KiB", 102_400: "100 KiB", 5 << 40: "5.0 TiB"}
 
     assert {size: human(size) for size in sizes} == sizes
@@ -261,12 +261,12 @@ def test_sizes_are_told_as_people_read_them() -> None:
 # --- df --------------------------------------------------------------------------------------------------------------
 
 
-def test_df_tells_the_room_of_volumes_for_people_and_for_programs(run: Runner, tmp_path: Path) -> None:
+def test_df_reports_free_space_as_text_and_json(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "small.vol").write_text("volume m\n  type storage/memory\n  option size-limit 64MB\nend-volume\n")
     status, out, error = run("df", "m.vol", "small.vol:/")
     _, as_json, _ = run("df", "--format", "json", "m.vol", "small.vol")
     posix, memory = json.loads(as_json)
-    room = os.statvfs(tmp_path)
+    space = os.statvfs(tmp_path)
 
     assert status == 0
     assert NEW in error
@@ -274,7 +274,7 @@ def test_df_tells_the_room_of_volumes_for_people_and_for_programs(run: Runner, t
     assert lines[0] == ["VOLUME", "SIZE", "USED", "FREE", "USED", "%"]
     assert [line[0] for line in lines[1:]] == ["m.vol:/", "small.vol:/"]
     assert lines[2][1:3] == ["64.0", "MiB"]
-    assert posix["size"] == room.f_blocks * room.f_frsize
+    assert posix["size"] == space.f_blocks * space.f_frsize
     assert (memory["size"], memory["volume"]) == (64 << 20, "small.vol:/")
     assert memory["used"] + memory["free"] == memory["size"]
 
@@ -312,7 +312,7 @@ def test_tree_draws_names_in_order_with_links_and_counts(run: Runner, tmp_path: 
 
 
 @pytest.mark.anyio
-async def test_the_health_of_a_real_brick_is_told(tmp_path: Path, anyio_backend: str) -> None:
+async def test_probe_reports_suspect_posix_brick(tmp_path: Path, anyio_backend: str) -> None:
     (tmp_path / "brick").mkdir()
     top = Posix("p", directory=str(tmp_path / "brick"))
     async with volgraph.open(top) as vol:
@@ -321,26 +321,26 @@ async def test_the_health_of_a_real_brick_is_told(tmp_path: Path, anyio_backend:
         assert (await vol.probe()).health == ("suspect",)
 
 
-# --- status for cron, and for those who watch -------------------------------------------------------------------------
+# --- status --check and --watch ---------------------------------------------------------------------------------------
 
 
-def test_check_prints_nothing_if_all_is_well_and_else_the_verdict(run: Runner, tmp_path: Path) -> None:
+def test_status_check_is_silent_unless_unhealthy(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
-    well = run("status", "--check", "m.vol")
+    healthy = run("status", "--check", "m.vol")
     (tmp_path / "b").rename(tmp_path / "away")
     status, out, error = run("status", "--check", "m.vol")
 
-    assert well == (0, "", "")
+    assert healthy == (0, "", "")
     assert (status, error) == (1, "")
     assert out == f"m.vol: {health(run).sentence}\n"
     assert run("status", "m.vol")[0] == 0
     assert run("status", "--check", "--format", "json", "m.vol")[0] == 2
 
 
-def test_the_warning_of_newer_files_ends_when_a_person_writes_without_the_copy_that_is_away(
+def test_may_be_newer_warning_stops_after_degraded_write(
     run: Runner, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A disk is dead, and each command would repeat it."""
+    """Otherwise every command would repeat the warning for a dead disk."""
     run("mkdir", "m.vol:/d")
     (tmp_path / "b").rename(tmp_path / "dead")
     for expected in ([("offline", "b"), ("may-be-newer", "b")], [("offline", "b")]):
@@ -351,7 +351,7 @@ def test_the_warning_of_newer_files_ends_when_a_person_writes_without_the_copy_t
         run("mkdir", "-p", "m.vol:/d/e")
 
 
-def test_a_copy_that_is_empty_beside_a_full_one_says_so_also_when_it_is_alone(
+def test_empty_replica_warns_that_offline_peer_may_have_files(
     run: Runner, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "a/beach.jpg").write_text("beach")
@@ -367,10 +367,10 @@ def test_a_copy_that_is_empty_beside_a_full_one_says_so_also_when_it_is_alone(
 
 
 @pytest.mark.parametrize("kind", ["cluster/afr", "cluster/replicate"])
-def test_a_copy_that_the_spec_leaves_out_may_be_newer(
+def test_replica_omitted_from_spec_degrades_mirror_until_forgotten(
     run: Runner, tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str
 ) -> None:
-    """So this one may be old, and every command says so."""
+    """The omitted replica may be newer, so every command warns."""
     run("mkdir", "m.vol:/d")
     text = (tmp_path / "m.vol").read_text()
     (tmp_path / "alone.vol").write_text(text.replace("subvolumes a b", "subvolumes b").replace("cluster/afr", kind))
@@ -384,9 +384,7 @@ def test_a_copy_that_the_spec_leaves_out_may_be_newer(
     assert health(run, "alone.vol").verdict == "healthy"
 
 
-def test_a_mirror_built_in_python_warns_of_a_copy_that_it_leaves_out(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_mirror_built_in_python_warns_about_omitted_replica(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for name in "abc":
         (tmp_path / name).mkdir()
     for names in ("abc", "ab"):
@@ -397,10 +395,8 @@ def test_a_mirror_built_in_python_warns_of_a_copy_that_it_leaves_out(
 
 
 @pytest.mark.parametrize("kind", ["cluster/afr", "cluster/replicate"])
-def test_a_new_mirror_on_empty_directories_is_reported_under_each_type_name(
-    run: Runner, tmp_path: Path, kind: str
-) -> None:
-    """They may be mount points without their disks."""
+def test_first_use_notice_appears_for_afr_and_replicate_types(run: Runner, tmp_path: Path, kind: str) -> None:
+    """The empty directories may be the mount points of unmounted disks."""
     (tmp_path / "m.vol").write_text((tmp_path / "m.vol").read_text().replace("cluster/afr", kind))
 
     assert NEW in run("ls", "m.vol")[2]
@@ -416,7 +412,7 @@ def test_each_unmounted_disk_gets_its_own_mount_command(
     assert printed_commands(run("status", "m.vol")[1]) == [f"mount {tmp_path}/a", f"mount {tmp_path}/b"]
 
 
-def test_the_row_of_a_quarantined_replica_says_so(run: Runner, tmp_path: Path) -> None:
+def test_status_row_marks_only_the_quarantined_replica(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
     (tmp_path / "b").rename(tmp_path / "old")
     (tmp_path / "b").mkdir()
@@ -424,7 +420,7 @@ def test_the_row_of_a_quarantined_replica_says_so(run: Runner, tmp_path: Path) -
     assert ["quarantined" in row for row in tree(run("status", "m.vol")[1])] == [False, False, True]
 
 
-def test_a_refused_forget_has_a_hint_and_no_errno_text(run: Runner) -> None:
+def test_refused_forget_has_hint_and_no_errno_text(run: Runner) -> None:
     run("mkdir", "m.vol:/d")
     status, _, error = run("forget", "m.vol", "b")
 
@@ -433,8 +429,8 @@ def test_a_refused_forget_has_a_hint_and_no_errno_text(run: Runner) -> None:
     assert os.strerror(errno.EBUSY) not in error
 
 
-def test_the_command_in_a_hint_works(run: Runner, tmp_path: Path) -> None:
-    """A shell takes them as they are, though the folder has a blank and a quote in its name."""
+def test_status_hint_runs_verbatim_in_a_shell(run: Runner, tmp_path: Path) -> None:
+    """The spec's directory has a space and a quote in its name."""
     odd = tmp_path / "it's odd"
     odd.mkdir()
     (odd / "m.vol").write_text((tmp_path / "m.vol").read_text())
@@ -452,26 +448,26 @@ def test_the_command_in_a_hint_works(run: Runner, tmp_path: Path) -> None:
     assert re.search(r"last heal: \d\d:\d\d; last comparison of all files: never$", healed)
 
 
-def test_watch_tells_a_copy_that_is_away_once_though_the_next_look_knows_another_reason(
+def test_watch_reports_outage_once_although_its_reason_changes(
     run: Runner, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first look may see the copy go. The next one finds it gone, and may wonder whether it was used meanwhile."""
+    """The first poll may see the replica fail. The next finds it missing, and may report that it could be newer."""
     a, spec = NodeStatus("a", "storage/posix", "up"), SpecWords("m.vol", ())
     gone = NodeStatus("b", "storage/posix", "down", reason="it has just gone", away_since=0.0)
     missing = attrs.evolve(gone, reason="there is none", away_since=None, may_be_newer=True)
-    looks = [
+    polls = [
         judge(NodeStatus("m", "cluster/afr", "up", is_mirror=True, children=(a, b)), spec)
         for b in (gone, missing, attrs.evolve(a, name="b"))
     ]
-    monkeypatch.setattr("volgraph.cli.status._health", AsyncMock(side_effect=[*looks, KeyboardInterrupt]))
+    monkeypatch.setattr("volgraph.cli.status._health", AsyncMock(side_effect=[*polls, KeyboardInterrupt]))
     monkeypatch.setattr("volgraph.cli.status.WATCH_SECONDS", 0)
 
     _, out, _ = run("status", "--watch", "m.vol")
 
-    assert [line.split(" ", 2)[2] for line in out.splitlines()] == [looks[0].sentence, "healthy"]
+    assert [line.split(" ", 2)[2] for line in out.splitlines()] == [polls[0].sentence, "healthy"]
 
 
-def test_watch_tells_each_change_once(run: Runner, tmp_path: Path) -> None:
+def test_watch_prints_each_change_once(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
     words = [sys.executable, "-m", "volgraph", "status", "--watch", "--set", f"dir={tmp_path}", "m.vol"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as watching:
@@ -490,7 +486,7 @@ def test_watch_tells_each_change_once(run: Runner, tmp_path: Path) -> None:
 # --- the summary, colour and the list of mounts -----------------------------------------------------------------------
 
 
-def test_the_history_of_a_volume_that_is_down_is_unknown(run: Runner, tmp_path: Path) -> None:
+def test_down_volume_has_unknown_heal_history_and_replica_count(run: Runner, tmp_path: Path) -> None:
     assert run("scrub", "m.vol")[0] == 0
     for name in "ab":
         (tmp_path / name).rename(tmp_path / f"gone-{name}")
@@ -528,7 +524,7 @@ def test_colour_is_only_for_terminals(
     assert run("status", "m.vol")[1].splitlines()[0] == ("\x1b[32mhealthy\x1b[0m" if coloured else "healthy")
 
 
-def test_without_a_spec_the_mounted_volumes_are_listed(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_without_spec_lists_mounted_volumes(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
     healthy = health(run)
     points = [MountPoint("0:1", "/", "ext4", "/dev/sda")]
 

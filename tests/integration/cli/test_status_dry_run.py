@@ -127,7 +127,7 @@ def in_tmp_path(tmp_path, monkeypatch):
     ("layout", "situation", "metadata"),
     [(*case, "auto") for case in CASES] + [(*case, "sidecar") for case in CASES if case[0] == "mirror"],
 )
-def test_nothing_changes_and_the_findings_are_those_of_a_normal_start(layout, situation, metadata, caplog):
+def test_status_changes_nothing_and_matches_findings_of_normal_start(layout, situation, metadata, caplog):
     write_spec(layout, metadata)
     situation()
     before = image()
@@ -141,7 +141,7 @@ def test_nothing_changes_and_the_findings_are_those_of_a_normal_start(layout, si
 
 
 @pytest.mark.anyio
-async def test_a_new_replica_behind_a_server_is_not_initialized():
+async def test_status_does_not_initialize_new_remote_replica():
     far = Memory("far")
     server = Server("server", [far], listen_port=0, bind_address="127.0.0.1", auth={"far": "127.0.0.1"})
     async with Graph(server):
@@ -157,7 +157,7 @@ async def test_a_new_replica_behind_a_server_is_not_initialized():
 
 
 @pytest.mark.anyio
-async def test_a_dry_run_does_not_keep_others_from_the_bricks():
+async def test_dry_run_does_not_lock_the_bricks():
     write_spec("mirror", "auto")
     for _ in ("never used", "used"):
         async with entered(as_dry_run(graph_of("m.vol")), HANG_SECONDS), volgraph.open("m.vol") as vol:
@@ -183,7 +183,7 @@ def test_status_starts_no_successor_if_the_owner_exits(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["m.vol:", "m.vol:/"])
-def test_status_takes_the_root_of_a_volume(name, tmp_path, monkeypatch):
+def test_status_accepts_volume_root_path(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     write_spec("mirror", "auto")
     assert command("status", name).stdout.startswith("healthy")

@@ -31,7 +31,7 @@ def paths(*words):
     return [item["path"] for item in json.loads(trash(*words, "--format", "json").stdout)]
 
 
-def test_the_examples_of_the_guide(notes, tmp_path):
+def test_trash_guide_examples_print_documented_output(notes, tmp_path):
     (tmp_path / "todo.txt").write_text("buy milk\n")
     lines = [shlex.split(line)[1:] for line in BLOCKS["sh"].splitlines() if line.startswith("volgraph")]
     output = "".join(command(*line).stdout for line in lines)
@@ -41,7 +41,7 @@ def test_the_examples_of_the_guide(notes, tmp_path):
     assert paths("list", "notes.vol") == []
 
 
-def test_items_are_selected_by_path_and_time(notes, tmp_path):
+def test_trash_items_are_selected_by_path_and_time(notes, tmp_path):
     with volgraph.open_sync("notes.vol") as vol:
         vol.mkdir("/my notes")
         for path in ("/my notes/a", "/my notes/b", "/c"):
@@ -78,14 +78,14 @@ def test_items_are_selected_by_path_and_time(notes, tmp_path):
         ("shake notes.vol", 2),
     ],
 )
-def test_a_mistake_gets_a_message(notes, words, status):
+def test_invalid_trash_arguments_print_an_error(notes, words, status):
     done = trash(*shlex.split(words))
 
     assert (done.returncode, done.stdout) == (status, "")
     assert done.stderr.startswith("volgraph")
 
 
-def test_restore_counts_left_out_items_and_fails_for_a_lost_link(notes):
+def test_restore_counts_skipped_items_and_fails_for_lost_link(notes):
     with volgraph.open_sync("notes.vol") as vol:
         old = f"/.trashcan/{os.geteuid()}/{datetime.now(UTC) - timedelta(1):%Y-%m-%dT%H.%M.%S.%fZ}-00000000/p"
         vol.makedirs(f"{old}/old")

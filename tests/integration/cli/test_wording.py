@@ -10,5 +10,5 @@ def test_output_matches_the_golden_file(title, tmp_path):
     assert transcript(title, tmp_path) == pinned()[title], "if intended, run: python -m tests.support.wording"
 
 
-def test_the_golden_file_has_no_other_situations():
+def test_golden_file_has_no_other_situations():
     assert list(pinned()) == list(SITUATIONS)

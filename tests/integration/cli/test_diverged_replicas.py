@@ -1,5 +1,8 @@
-"""A mirror is used with each of its disks alone. What was replaced on one and changed on the other is a conflict.
-Nobody reads the version that may be the old one, and a person gets either of them whole."""
+"""A mirror that was used with each replica while the other was offline.
+
+An object that was replaced on one and modified on the other is a conflict. Clients cannot read the possibly stale
+version, and resolving yields one complete version.
+"""
 
 import errno
 import logging
@@ -43,7 +46,7 @@ def alone(spec, tmp_path):
     return opened
 
 
-def held(path):
+def contents(path):
     if path.is_file():
         return path.read_bytes()
     return {str(each.relative_to(path)): each.read_bytes() for each in path.rglob("*") if each.is_file()}
@@ -83,7 +86,7 @@ HISTORIES = [
 @pytest.mark.parametrize("winner", "ab")
 @pytest.mark.parametrize("other_names", [False, True], ids=["only this", "other names too"])
 @pytest.mark.parametrize(("name", "on_a", "on_b"), HISTORIES)
-def test_a_person_decides_and_gets_the_whole_version(
+def test_replace_versus_modify_conflict_resolves_to_one_complete_version(
     spec, alone, tmp_path, capsys, name, on_a, on_b, other_names, winner
 ):
     with alone("a") as vol:
@@ -92,34 +95,34 @@ def test_a_person_decides_and_gets_the_whole_version(
         on_b(vol, b"tuesday")
         if other_names:
             vol.write_bytes("/other", b"other")
-    versions = {disk: held(tmp_path / disk / name) for disk in "ab"}
+    versions = {disk: contents(tmp_path / disk / name) for disk in "ab"}
     capsys.readouterr()
 
     assert main(["heal", "--info", spec]) == 1
-    told = capsys.readouterr().out
-    assert f"conflict     /{name} " in told
+    output = capsys.readouterr().out
+    assert f"conflict     /{name} " in output
     with volgraph.open_sync(spec) as vol:
         assert name in vol.listdir("/")
         with pytest.raises(OSError, match="the copies differ") as refused:
             vol.stat(f"/{name}")
     assert refused.value.errno == errno.EIO
     assert (main(["heal", spec]), main(["heal", spec]), main(["status", "--check", spec])) == (1, 1, 1)
-    assert {disk: held(tmp_path / disk / name) for disk in "ab"} == versions
+    assert {disk: contents(tmp_path / disk / name) for disk in "ab"} == versions
 
-    *to_read, _ = shlex.split(told.partition("to read a version first, run: volgraph ")[2].splitlines()[0])
+    *to_read, _ = shlex.split(output.partition("to read a version first, run: volgraph ")[2].splitlines()[0])
     assert main([*to_read, str(tmp_path / "read")]) == 0
-    assert held(tmp_path / "read") == versions["a"]
+    assert contents(tmp_path / "read") == versions["a"]
 
     assert main(["resolve", f"{spec}:/{name}", f"source={winner}"]) == 0
     assert main(["heal", spec]) == 0
     lost = b"tuesday" if winner == "a" else b"monday"
     for disk in "ab":
-        assert held(tmp_path / disk / name) == versions[winner]
-        (beside,) = map(held, (tmp_path / disk).glob(f"{name}.conflict-*"))
-        assert lost == beside or lost in beside.values()
+        assert contents(tmp_path / disk / name) == versions[winner]
+        (conflict_copy,) = map(contents, (tmp_path / disk).glob(f"{name}.conflict-*"))
+        assert lost == conflict_copy or lost in conflict_copy.values()
 
 
-def test_the_newest_file_is_chosen_though_the_other_one_has_replaced_it(spec, alone, tmp_path):
+def test_newest_rule_prefers_modified_file_over_older_replacement(spec, alone, tmp_path):
     with alone("a") as vol:
         replace_file(vol, b"monday")
         vol.utime("/file", (1e9, 1e9))
@@ -128,13 +131,13 @@ def test_the_newest_file_is_chosen_though_the_other_one_has_replaced_it(spec, al
 
     assert main(["resolve", "--discard", f"{spec}:/file", "newest"]) == 0
 
-    assert [held(each) for disk in "ab" for each in (tmp_path / disk).glob("file*")] == [b"tuesday"] * 2
+    assert [contents(each) for disk in "ab" for each in (tmp_path / disk).glob("file*")] == [b"tuesday"] * 2
 
 
 @pytest.mark.parametrize(
     ("name", "changed", "now"), [("file", "/file", "/old"), ("table", "/table/part/0", "/old/part/0")]
 )
-def test_a_change_follows_what_was_only_moved_away(spec, alone, name, changed, now):
+def test_modification_follows_object_renamed_on_other_replica(spec, alone, name, changed, now):
     with alone("a") as vol:
         vol.rename(f"/{name}", "/old")
         vol.write_bytes(f"/{name}", b"monday")
@@ -148,7 +151,7 @@ def test_a_change_follows_what_was_only_moved_away(spec, alone, name, changed, n
         assert (vol.read_bytes(f"/{name}"), vol.read_bytes(now)) == (b"monday", b"tuesday")
 
 
-def test_a_change_elsewhere_is_no_conflict(spec, alone, tmp_path):
+def test_changes_to_different_paths_merge_without_conflict(spec, alone, tmp_path):
     with alone("a") as vol:
         replace_table(vol, b"monday")
     with alone("b") as vol:
@@ -156,10 +159,10 @@ def test_a_change_elsewhere_is_no_conflict(spec, alone, tmp_path):
 
     assert main(["cp", "-r", f"{spec}:/table", str(tmp_path / "read")]) == main(["heal", spec]) == 0
 
-    assert held(tmp_path / "read") == held(tmp_path / "b" / "table") == {"all": b"monday"}
+    assert contents(tmp_path / "read") == contents(tmp_path / "b" / "table") == {"all": b"monday"}
 
 
-def test_the_old_tree_of_a_disk_that_was_only_away_is_not_read_by_a_lookup(spec, alone, tmp_path, monkeypatch):
+def test_lookup_does_not_scan_replaced_tree_of_stale_replica(spec, alone, tmp_path, monkeypatch):
     with alone("a") as vol:
         old = vol._portal.call(vol.graph.top.lookup, Call(), Loc(parent=ROOT_GFID, name=b"table")).iatt.gfid
         replace_table(vol, b"monday")
@@ -181,7 +184,7 @@ def test_the_old_tree_of_a_disk_that_was_only_away_is_not_read_by_a_lookup(spec,
         assert old in listed
 
 
-def test_an_edit_of_the_disk_itself_is_kept_beside_and_the_program_says_so(spec, alone, tmp_path, caplog):
+def test_out_of_band_edit_is_saved_and_logged_as_conflict(spec, alone, tmp_path, caplog):
     with alone("a") as vol:
         replace_file(vol, b"monday")
     (tmp_path / "b" / "file").write_bytes(b"by hand")
@@ -199,7 +202,7 @@ def files_of(spec):
         return {path: vol.read_bytes(path) for path in paths}
 
 
-def test_a_folder_wins_whole_against_one_that_was_moved_to_its_name(spec, alone):
+def test_winning_directory_stays_complete_against_one_renamed_over_it(spec, alone):
     with volgraph.open_sync(spec) as vol:
         vol.mkdir("/next")
         vol.write_bytes("/next/page", b"next")
@@ -215,8 +218,8 @@ def test_a_folder_wins_whole_against_one_that_was_moved_to_its_name(spec, alone)
     assert files_of(spec) == before | {"/table/part/2": b"tuesday"}
 
 
-@pytest.mark.parametrize("at_once", [[], ["--discard"]])
-def test_a_file_of_the_winner_is_not_discarded_with_the_folder_into_which_it_was_moved(spec, alone, at_once):
+@pytest.mark.parametrize("flags", [[], ["--discard"]])
+def test_discarding_losing_directory_keeps_file_moved_into_it(spec, alone, flags):
     with alone("a") as vol:
         replace_table(vol, b"monday")
         write_file(vol, b"monday")
@@ -224,13 +227,13 @@ def test_a_file_of_the_winner_is_not_discarded_with_the_folder_into_which_it_was
         vol.rename("/file", "/table/part/file")
 
     assert (main(["heal", spec]), main(["versions", spec])) == (1, 0)
-    assert main(["heal", "--resolve", "source=a", *at_once, f"{spec}:/table"]) == 0
+    assert main(["heal", "--resolve", "source=a", *flags, f"{spec}:/table"]) == 0
     assert main(["versions", "--discard", spec]) == 0
 
     assert files_of(spec) == {"/file": b"monday", "/table/all": b"monday"}
 
 
-def test_each_printed_command_works_though_its_path_waits_for_another_decision(spec, alone, capsys):
+def test_printed_resolve_commands_work_for_nested_conflicts(spec, alone, capsys):
     with volgraph.open_sync(spec) as vol:
         vol.mkdir("/notes")
         vol.write_bytes("/notes/one", b"start")
@@ -248,7 +251,7 @@ def test_each_printed_command_works_though_its_path_waits_for_another_decision(s
     assert files_of(spec)["/notes/one"] == b"monday"
 
 
-def is_used_alone(alone, disk, tmp_path):
+def can_serve_alone(alone, disk, tmp_path):
     try:
         with alone(disk):
             return True
@@ -261,8 +264,8 @@ def is_used_alone(alone, disk, tmp_path):
 
 @pytest.mark.parametrize("change", [write_file, replace_file])
 @pytest.mark.parametrize("conflict", [None, add_part, write_part, replace_table])
-def test_neither_disk_is_used_alone_once_it_is_seen_that_each_misses_changes(spec, alone, tmp_path, change, conflict):
-    """Until the heal. A conflict that is left then keeps no disk out."""
+def test_mutually_stale_replicas_cannot_serve_alone_until_healed(spec, alone, tmp_path, change, conflict):
+    """A conflict that remains after the heal quarantines neither replica."""
     with alone("a") as vol:
         change(vol, b"monday")
         conflict and conflict(vol, b"monday")
@@ -272,14 +275,14 @@ def test_neither_disk_is_used_alone_once_it_is_seen_that_each_misses_changes(spe
 
     assert main(["status", "--check", spec]) == 1
     main(["heal", "--info", spec])  # unlike status, any other command records what it has seen
-    assert [is_used_alone(alone, disk, tmp_path) for disk in "ab"] == [False, False]
+    assert [can_serve_alone(alone, disk, tmp_path) for disk in "ab"] == [False, False]
 
     assert main(["heal", spec]) == main(["status", "--check", spec]) == (conflict is not None)
-    assert [is_used_alone(alone, disk, tmp_path) for disk in "ab"] == [True, True]
+    assert [can_serve_alone(alone, disk, tmp_path) for disk in "ab"] == [True, True]
 
 
 @pytest.mark.parametrize("first", ["log", "file", "table"])
-def test_a_decision_is_about_its_path_and_no_neighbour(spec, alone, capsys, first):
+def test_resolve_affects_only_the_given_path(spec, alone, capsys, first):
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/log", b"start")
     for disk, day in (("a", b"monday"), ("b", b"tuesday")):
@@ -300,7 +303,7 @@ def test_a_decision_is_about_its_path_and_no_neighbour(spec, alone, capsys, firs
 
 
 @pytest.mark.parametrize("change", [write_file, replace_file])
-def test_eject_names_the_conflict_that_no_heal_ends(spec, alone, change):
+def test_eject_refuses_replica_with_unresolved_conflict(spec, alone, change):
     for disk, day in (("a", b"monday"), ("b", b"tuesday")):
         with alone(disk) as vol:
             change(vol, day)
@@ -311,7 +314,7 @@ def test_eject_names_the_conflict_that_no_heal_ends(spec, alone, change):
             vol._portal.call(admin_of(vol.graph).eject, "a")
 
 
-def test_a_decision_that_finds_no_room_names_the_disk_and_is_typed_again(spec, alone, capsys, monkeypatch):
+def test_resolve_on_enospc_names_the_disk_and_can_be_retried(spec, alone, capsys, monkeypatch):
     async def full(*args):
         raise OSError(errno.ENOSPC, "full")
 
@@ -331,8 +334,8 @@ def test_a_decision_that_finds_no_room_names_the_disk_and_is_typed_again(spec, a
     assert main(resolve) == 0
 
 
-class TestBelowAUnify:
-    """The names are on a third disk, which is always there."""
+class TestMirrorBelowUnify:
+    """The namespace is on a third disk, which stays online."""
 
     @pytest.fixture
     def spec(self, tmp_path):
@@ -348,7 +351,7 @@ class TestBelowAUnify:
 
     @pytest.mark.parametrize("flags", [[], ["--discard"], ["--verify"]])
     @pytest.mark.parametrize(("winner", "loser"), ["ab", "ba"])
-    def test_the_file_that_is_chosen_is_the_one_that_is_read(self, spec, alone, winner, loser, flags):
+    def test_pool_reads_the_version_chosen_by_resolve(self, spec, alone, winner, loser, flags):
         for disk in "ab":
             with alone(disk) as vol:
                 replace_file(vol, disk.encode())
@@ -361,7 +364,7 @@ class TestBelowAUnify:
         assert files.pop("/file") == winner.encode()
         assert list(files.values()) == ([] if "--discard" in flags else [loser.encode()])
 
-    def test_of_two_folders_the_one_that_was_made_last_has_the_name(self, spec, alone, capsys):
+    def test_pool_keeps_last_created_directory_without_conflict(self, spec, alone, capsys):
         for disk in "ab":
             with alone(disk) as vol:
                 replace_table(vol, disk.encode())

@@ -54,7 +54,7 @@ def test_ls_of_a_mirror_loads_the_mirror_and_its_bricks(loaded: set[str]) -> Non
 
 
 @pytest.mark.parametrize("name", NOT_NEEDED)
-def test_ls_of_a_mirror_does_not_load(name: str, loaded: set[str]) -> None:
+def test_ls_does_not_import_unneeded_module(name: str, loaded: set[str]) -> None:
     assert [module for module in loaded if module == name or module.startswith(f"{name}.")] == []
 
 
@@ -64,7 +64,7 @@ def test_importing_volgraph_loads_no_graph(tmp_path: Path) -> None:
     assert [name for name in modules if name.split(".")[0] in ("volgraph", "attr", "anyio", "asyncio")] == ["volgraph"]
 
 
-def test_a_yaml_spec_still_finds_its_reader(tmp_path: Path) -> None:
+def test_yaml_parser_is_imported_on_demand(tmp_path: Path) -> None:
     text = "volumes: {m: {type: storage/memory}}"
     program = f"import volgraph; print(volgraph.parse({text!r}, format='yaml').top)"
 
