@@ -109,7 +109,7 @@ async def test_entry_change_is_checked_against_current_owner(change):
 # --- open files -------------------------------------------------------------------------------------------------------
 
 
-async def test_file_that_one_online_replica_has_can_be_locked():
+async def test_file_on_only_one_online_replica_can_be_locked():
     async with opened() as (vol, mirror):
         await set_offline(mirror, 0)
         async with vol.open("x/f", "w+b") as file:
@@ -119,7 +119,7 @@ async def test_file_that_one_online_replica_has_can_be_locked():
         assert await vol.read_bytes("x/f") == DATA
 
 
-async def test_unlinked_file_stays_open_on_replica_that_was_healed_meanwhile():
+async def test_unlinked_file_stays_open_on_newly_healed_replica():
     async with opened() as (vol, mirror):
         await set_offline(mirror, 0)
         async with vol.open("f", "w+b") as file:
@@ -172,7 +172,7 @@ async def test_removed_open_directory_is_empty():
 
 
 @pytest.mark.parametrize("outages", list(product(range(3), [0, 1, None])), ids=str)
-async def test_file_that_migrates_back_is_not_confused_with_its_old_copy(outages):
+async def test_file_migrated_back_is_not_confused_with_old_copy(outages):
     """It overflows and is drained back, with the same gfid. Replica 0 still has the old copy, in a high term."""
     left, right, names = new_mirror("l", size_limit=4 << 20), new_mirror("r"), new_mirror("n")
     pool = Unify("pool", [left, right], namespace=names, scheduler="nufa", local=("l",))
@@ -215,7 +215,7 @@ async def test_edit_on_any_replica_is_not_reported_as_unchanged(replica):
 
 
 @pytest.mark.parametrize("crashed", [1, 2, 3])
-async def test_outer_mirror_restores_what_power_loss_took_from_strict_child(crashed):
+async def test_outer_mirror_repairs_strict_child_after_power_loss(crashed):
     inner, other = new_mirror(), Memory("other")
     async with volgraph.open(Afr("outer", [inner, other], self_heal_daemon=False)) as vol:
         await vol.mkdir("d")

@@ -1,4 +1,4 @@
-"""What people type by mistake, or in another way than the manual, costs no photo and leads to no dead end."""
+"""Mistaken or unusual commands lose no data and leave the volume recoverable."""
 
 import errno
 import os
@@ -36,17 +36,17 @@ def without(disk: str) -> Iterator[volgraph.VolumeSync]:
     os.rename("away", disk)
 
 
-def test_a_symlink_is_neither_moved_onto_its_file_nor_emptied(run: Run) -> None:
+def test_mv_and_rm_of_symlink_spare_its_target(run: Run) -> None:
     with volgraph.open_sync("p.vol") as vol:
         vol.symlink("trip/1.jpg", "/1.jpg")
         vol.symlink("trip", "/latest")
-    status, told = run("mv", "p.vol:/1.jpg", "p.vol:/trip/")
-    assert (status, "Is a symlink to the file that it would replace" in told) == (1, True)
+    status, output = run("mv", "p.vol:/1.jpg", "p.vol:/trip/")
+    assert (status, "Is a symlink to the file that it would replace" in output) == (1, True)
     assert run("rm", "-r", "p.vol:/latest/")[0] == 1
     assert Path("a/trip/1.jpg").read_bytes() == b"photo"
 
 
-def test_a_spec_may_be_spelled_in_several_ways(run: Run, tmp_path: Path) -> None:
+def test_different_spec_paths_refer_to_the_same_volume(run: Run, tmp_path: Path) -> None:
     assert run("cp", "./p.vol:/trip/1.jpg", f"{tmp_path}/p.vol:/2.jpg") == (0, "")
     assert run("mv", "p.vol:/2.jpg", "./p.vol:/3.jpg") == (0, "")
     Path("p.vol:").mkdir()
@@ -54,7 +54,7 @@ def test_a_spec_may_be_spelled_in_several_ways(run: Run, tmp_path: Path) -> None
     assert Path("p.vol:/here.jpg").read_bytes() == b"photo"
 
 
-def test_the_version_of_a_file_with_a_long_name_takes_its_place(run: Run) -> None:
+def test_mv_hint_works_for_conflict_copy_of_long_name(run: Run) -> None:
     name = "x" * 240 + "END.jpg"
     for disk, data, time in (("b", b"older", 1_000), ("a", b"newer", 2_000)):
         with without(disk) as vol:
@@ -62,14 +62,14 @@ def test_the_version_of_a_file_with_a_long_name_takes_its_place(run: Run) -> Non
             vol.utime(f"/{name}", (time, time))
     assert run("resolve", "p.vol", "newest")[0] == 0
 
-    told = run("versions", "p.vol")[1]
-    assert "newer than" not in told
-    (move,) = (line for line in printed_commands(told) if line.startswith("volgraph mv "))
+    output = run("versions", "p.vol")[1]
+    assert "newer than" not in output
+    (move,) = (line for line in printed_commands(output) if line.startswith("volgraph mv "))
     assert run(*shlex.split(move)[1:])[0] == 0
     assert Path("a", name).read_bytes() == b"older"
 
 
-def test_folders_that_were_moved_into_each_other_are_listed_and_fail_until_a_heal() -> None:
+def test_directory_rename_cycle_fails_with_eio_until_healed() -> None:
     with without("a") as vol:
         vol.rename("/trip", "/2019/trip")
     with without("b") as vol:
@@ -83,7 +83,7 @@ def test_folders_that_were_moved_into_each_other_are_listed_and_fail_until_a_hea
         assert len(vol.listdir("/")) == 1
 
 
-def test_an_edit_that_keeps_size_and_time_is_not_taken_for_the_file_that_the_other_disk_has_removed() -> None:
+def test_lookup_detects_conflict_despite_unchanged_size_and_mtime() -> None:
     """`--resolve` finds conflicts by lookups. So a lookup must see the same conflict as the heal."""
     with volgraph.open_sync("p.vol") as vol:
         vol.write_bytes("/trip/2.jpg", b"photo")

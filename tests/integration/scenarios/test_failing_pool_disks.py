@@ -1,4 +1,4 @@
-"""The disks of a cluster/unify as they are in life: with a `lost+found`, repaired by fsck, without inodes, swapped."""
+"""Pool disks that have a `lost+found`, were repaired by fsck, are full or out of inodes, or were swapped."""
 
 import errno
 import os
@@ -42,16 +42,16 @@ def pool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             vol.write_bytes(name, name.encode())
 
 
-def assert_whole(**how: Any) -> None:
+def assert_intact(**how: Any) -> None:
     with volgraph.open_sync("p.vol", **how) as vol:
         assert [vol.read_bytes(name).decode() for name in NAMES] == NAMES
 
 
-def one_on(disk: str) -> Path:
+def first_file_on(disk: str) -> Path:
     return min(Path(disk, "d/e").iterdir())
 
 
-def test_the_lost_and_found_of_the_namespace_is_not_listed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_lost_and_found_of_namespace_is_not_listed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["ls", "p.vol:/"]) == 0
     assert capsys.readouterr().out.split() == ["d"]
     with volgraph.open_sync("p.vol") as vol:
@@ -60,25 +60,25 @@ def test_the_lost_and_found_of_the_namespace_is_not_listed(capsys: pytest.Captur
 
 @pytest.mark.parametrize("found", ["directory", "file"])
 @pytest.mark.parametrize("command", [["heal", "p.vol"], ["drain", "p.vol", "a"]], ids=["heal", "drain"])
-def test_what_fsck_has_found_gets_its_name_back(found: str, command: list[str]) -> None:
-    (Path("a/d/e") if found == "directory" else one_on("a")).rename("a/lost+found/#12")
+def test_entry_in_lost_and_found_is_moved_back(found: str, command: list[str]) -> None:
+    (Path("a/d/e") if found == "directory" else first_file_on("a")).rename("a/lost+found/#12")
     Path("a/lost+found/#13").write_text("not of the volume")
     assert main(command) == 0
     assert os.listdir("a/lost+found") == ["#13"]
     assert len(os.listdir("b/d/e")) == (4 if "drain" in command else 2)
-    assert_whole()
+    assert_intact()
 
 
-def test_a_file_that_has_lost_only_its_name_on_its_disk_comes_back(capsys: pytest.CaptureFixture[str]) -> None:
-    one_on("a").unlink()
+def test_adopt_restores_file_unlinked_on_its_disk(capsys: pytest.CaptureFixture[str]) -> None:
+    first_file_on("a").unlink()
     assert main(["heal", "p.vol"]) == 1
     assert "run: volgraph adopt p.vol" in capsys.readouterr().out
     assert main(["adopt", "p.vol"]) == 0
-    assert_whole()
+    assert_intact()
 
 
-def test_a_damaged_file_is_no_stray() -> None:
-    (disk := DamagedDisk()).damage(one_on("a"))
+def test_damaged_file_is_reported_as_failed_not_stray() -> None:
+    (disk := DamagedDisk()).damage(first_file_on("a"))
     with volgraph.open_sync("p.vol", seams=seams_with(disk)) as vol:
         (found,) = vol._portal.call(admin_of(vol.graph).check)
         with pytest.raises(OSError, match="run fsck"):
@@ -90,7 +90,7 @@ def test_a_damaged_file_is_no_stray() -> None:
     assert main(["status", "--check", "p.vol"]) == 0
 
 
-def test_disks_of_two_mirrored_pools_that_are_swapped(capsys: pytest.CaptureFixture[str]) -> None:
+def test_accept_refuses_disks_swapped_between_mirrored_pools(capsys: pytest.CaptureFixture[str]) -> None:
     def swap() -> None:
         for old, new in (("a", "aside"), ("c", "a"), ("aside", "c")):
             os.rename(old, new)
@@ -109,10 +109,10 @@ def test_disks_of_two_mirrored_pools_that_are_swapped(capsys: pytest.CaptureFixt
     assert "volgraph accept" not in capsys.readouterr().out
     swap()
     assert main(["status", "--check", "p.vol"]) == 0
-    assert_whole()
+    assert_intact()
 
 
-def test_the_disk_of_the_names_is_not_taken_for_one_with_files(capsys: pytest.CaptureFixture[str]) -> None:
+def test_adopt_refuses_namespace_disk_in_data_slot(capsys: pytest.CaptureFixture[str]) -> None:
     os.rename("a", "aside")
     os.rename("n", "a")
     os.mkdir("n")
@@ -121,38 +121,38 @@ def test_the_disk_of_the_names_is_not_taken_for_one_with_files(capsys: pytest.Ca
     os.rename("n", "empty")
     os.rename("a", "n")
     os.rename("aside", "a")
-    assert_whole()
+    assert_intact()
 
 
-def test_the_hint_of_a_file_command_names_the_spec(capsys: pytest.CaptureFixture[str]) -> None:
+def test_hint_of_file_command_names_spec(capsys: pytest.CaptureFixture[str]) -> None:
     os.rename("n", "aside")
     os.mkdir("n")
     assert main(["ls", "p.vol"]) == 1
     assert "volgraph adopt p.vol" in capsys.readouterr().err
 
 
-class WithoutInodes(SickDisk):
-    """Makes no new file. With one inode left, tmpfs makes a file, but no link."""
+class OutOfInodesDisk(SickDisk):
+    """Fails to create files. With one inode left, tmpfs creates a file but no link."""
 
-    has_one = False
+    has_one_inode = False
 
     def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
-        if name == "link" or (name == "open" and args[1] & os.O_EXCL and not self.has_one):
+        if name == "link" or (name == "open" and args[1] & os.O_EXCL and not self.has_one_inode):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return call(*args, **more)
 
 
-def test_a_disk_without_inodes_can_be_read_and_counts_as_full() -> None:
-    assert_whole(seams=seams_with(disk := WithoutInodes()))
-    disk.has_one = True
-    assert_whole(seams=seams_with(disk))
+def test_disk_without_inodes_is_readable_and_counts_as_full() -> None:
+    assert_intact(seams=seams_with(disk := OutOfInodesDisk()))
+    disk.has_one_inode = True
+    assert_intact(seams=seams_with(disk))
     assert Space(bavail=2, files=9, ffree=0).room == 0
     assert Space(bavail=2, files=9, ffree=9).room == 8192
     assert Space(bavail=2, files=0, ffree=0).room == 8192, "btrfs counts no inodes"
 
 
-class FullBelow(HangingDisk):
-    """Has no room for a new directory, and says that it is full."""
+class FullDisk(HangingDisk):
+    """Fails mkdir with ENOSPC, and reports no free space."""
 
     def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
         if name == "mkdir" and len(args[0]) > 24 and self._is_below(args, more):
@@ -163,9 +163,9 @@ class FullBelow(HangingDisk):
         return found
 
 
-def test_a_file_on_a_full_disk_replaces_one_in_a_directory_that_the_disk_lacks() -> None:
-    source = one_on("a").name
-    with volgraph.open_sync("p.vol", seams=seams_with(FullBelow("a"))) as vol:
+def test_rename_succeeds_when_full_disk_lacks_target_directory() -> None:
+    source = first_file_on("a").name
+    with volgraph.open_sync("p.vol", seams=seams_with(FullDisk("a"))) as vol:
         vol.mkdir("/out")
         vol.write_bytes("/out/t", b"old")
         vol.rename(f"/d/e/{source}", "/out/t")
@@ -178,10 +178,10 @@ def test_a_file_on_a_full_disk_replaces_one_in_a_directory_that_the_disk_lacks()
     assert (os.listdir("a/out"), os.listdir("b/out")) == (["t"], [])
 
 
-def test_a_copy_that_cannot_fit_on_the_disk_of_the_old_file_leaves_that_file() -> None:
+def test_overwrite_that_cannot_fit_leaves_old_file_unchanged() -> None:
     Path("large").write_bytes(bytes([1]) * 100_000)
-    on_a, on_b = (f"/d/e/{one_on(disk).name}" for disk in "ab")
-    with volgraph.open_sync("p.vol", seams=seams_with(FullBelow("a"))) as vol:
+    on_a, on_b = (f"/d/e/{first_file_on(disk).name}" for disk in "ab")
+    with volgraph.open_sync("p.vol", seams=seams_with(FullDisk("a"))) as vol:
         with pytest.raises(OSError, match="the existing file is unchanged"):
             vol.copy_in("large", on_a)
         vol.copy_in("large", on_b)

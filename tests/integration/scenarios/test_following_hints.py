@@ -162,7 +162,7 @@ def test_hints_refill_a_replaced_replica(site, shape, dead, setup):
 @pytest.mark.parametrize(
     ("role", "setup"), cases(["data", "namespace"], in_ci={"data local", "data served-hot", "namespace local"})
 )
-def test_hints_give_up_only_the_files_of_a_pools_dead_disk(site, role, setup):
+def test_hints_discard_only_files_of_dead_pool_disk(site, role, setup):
     prepare(site, ["--pool"], "ab", setup)
     dead = "v.namespace" if role == "namespace" else max("ab", key=lambda disk: len(files_on(disk)))
     surviving = {name: text for disk in "ab" if disk != dead for name, text in files_on(disk).items()}

@@ -47,7 +47,7 @@ def run(*words: str) -> tuple[int, str]:
     return int(code), output
 
 
-def test_a_pool_adopts_objects_of_a_foreign_group_and_leaves_them_that_group() -> None:
+def test_unprivileged_adoption_preserves_foreign_group() -> None:
     for path in ("a/d", "a/d/f"):
         os.chown(path, -1, FOREIGN_GROUP)
         os.chmod(path, 0o2750)
@@ -62,7 +62,7 @@ def test_a_pool_adopts_objects_of_a_foreign_group_and_leaves_them_that_group() -
 
 
 @pytest.mark.parametrize("on_both", [True, False])
-def test_a_mirror_heals_around_lost_and_found(on_both: bool) -> None:
+def test_mirror_heals_despite_unreadable_lost_and_found(on_both: bool) -> None:
     Path("m.vol").write_text(MIRROR)
     if not on_both:
         os.rmdir("b/lost+found")
@@ -75,7 +75,7 @@ def test_a_mirror_heals_around_lost_and_found(on_both: bool) -> None:
     assert run("status", "m.vol")[1].startswith("healthy")
 
 
-def test_a_directory_that_became_unreadable_is_reported_and_not_taken_for_missing() -> None:
+def test_unreadable_directory_is_reported_not_treated_as_missing() -> None:
     Path("m.vol").write_text(MIRROR)
     Path("a/d").rename("a/private")
     assert run("accept", "m.vol", "b")[0] == 0

@@ -31,11 +31,11 @@ from volgraph.testing.simulation.simulate import simulate
 
 in_both_loops = pytest.mark.anyio
 
-BLAME_OF_ATTRIBUTES = b"\0\0\0\0\0\0\0\1\0\0\0\0"
+METADATA_BLAME = b"\0\0\0\0\0\0\0\1\0\0\0\0"
 
 
-async def code_of(work: Any) -> int:
-    """The errno that it ends with, 0 for success."""
+async def errno_of(work: Any) -> int:
+    """Return the errno that `work` raises, or 0 on success."""
     try:
         await work
     except OSError as error:
@@ -47,8 +47,8 @@ def counters(bench: Bench, child: int, gfid: Gfid) -> dict[str, tuple[int, ...]]
     return dict(bench.bricks[child].store.marks().get(gfid, {}))
 
 
-def turn(bench: Bench, **children: bool) -> None:
-    """turn(bench, b0=False): that child goes down."""
+def set_online(bench: Bench, **children: bool) -> None:
+    """Set children online or offline by name, as in `set_online(bench, b0=False)`."""
     for switch in bench.switches:
         if switch.name in children:
             switch.turn(children[switch.name])
@@ -58,13 +58,13 @@ def turn(bench: Bench, **children: bool) -> None:
 
 
 @in_both_loops
-async def test_p19_a_child_that_refuses_an_xattr_is_blamed_once_more_and_does_not_blame_itself() -> None:
+async def test_replica_refusing_setxattr_is_blamed_only_by_others() -> None:
     async with mirror(3) as bench:
         await bench.write("f", b"x")
         loc = Loc((await bench.find("f")).gfid)
-        turn(bench, b2=False)
+        set_online(bench, b2=False)
         await bench.top.setattr(bench.call, loc, NewAttributes(uid=7))
-        turn(bench, b2=True)
+        set_online(bench, b2=True)
         bench.switches[2].refuse = lambda name, args: fail(errno.EPERM) if name == "setxattr" else None
         await bench.top.setxattr(bench.call, loc, {"user.note": b"x"})
 
@@ -74,22 +74,22 @@ async def test_p19_a_child_that_refuses_an_xattr_is_blamed_once_more_and_does_no
 
 
 @in_both_loops
-async def test_p20_contents_are_not_read_where_attributes_are_in_split_brain() -> None:
+async def test_metadata_split_brain_fails_reads() -> None:
     async with mirror(2) as bench:
         await bench.write("f", b"text")
         gfid = (await bench.find("f")).gfid
         for here, there in ((0, 1), (1, 0)):
-            marks = {f"trusted.afr.b{there}": BLAME_OF_ATTRIBUTES}
+            marks = {f"trusted.afr.b{there}": METADATA_BLAME}
             await bench.bricks[here].setxattr(Call(), Loc(gfid), marks)
 
-        assert await code_of(bench.read("f")) == errno.EIO
+        assert await errno_of(bench.read("f")) == errno.EIO
 
 
 # --- entries, names, gfids --------------------------------------------------------------------------------------------
 
 
 @in_both_loops
-async def test_p28_copies_with_different_gfids_and_no_blame_cannot_be_looked_up() -> None:
+async def test_gfid_mismatch_without_blame_fails_lookup() -> None:
     async with mirror(2) as bench:
         await bench.write("f", b"x")
         place = await bench.loc("f")
@@ -97,25 +97,25 @@ async def test_p28_copies_with_different_gfids_and_no_blame_cannot_be_looked_up(
         made = await bench.bricks[1].mknod(bench.requesting(), place, stat.S_IFREG | 0o644, 0, 0)
         await bench.bricks[1].writev(Call(client=OUT_OF_BAND), Fd(made.iatt.gfid), b"y", 0)
 
-        assert await code_of(bench.find("f")) == errno.EIO
-        assert await code_of(bench.read("f")) == errno.EIO
+        assert await errno_of(bench.find("f")) == errno.EIO
+        assert await errno_of(bench.read("f")) == errno.EIO
 
 
 @in_both_loops
-async def test_p32_a_file_deleted_while_a_child_was_away_is_not_found_on_its_stale_copy() -> None:
+async def test_deleted_file_is_not_found_on_stale_replica() -> None:
     async with mirror(2) as bench:
         await bench.write("f", b"x")
-        turn(bench, b0=False)
+        set_online(bench, b0=False)
         await bench.unlink("f")
-        turn(bench, b0=True)
+        set_online(bench, b0=True)
 
-        assert await code_of(bench.find("f")) == errno.ENOENT
+        assert await errno_of(bench.find("f")) == errno.ENOENT
         assert "/f" in bench.bricks[0].image()
 
 
 @in_both_loops
 @pytest.mark.parametrize(
-    ("mode", "owed"),
+    ("mode", "pending"),
     [
         (stat.S_IFIFO, (0, 1, 0)),
         (stat.S_IFBLK, (0, 1, 0)),
@@ -124,92 +124,90 @@ async def test_p32_a_file_deleted_while_a_child_was_away_is_not_found_on_its_sta
         (stat.S_IFREG, (1, 1, 0)),
     ],
 )
-async def test_p33_new_objects_are_owed_their_attributes_and_only_files_their_contents(
-    mode: int, owed: tuple[int, ...]
-) -> None:
+async def test_missed_mknod_blames_data_only_for_regular_files(mode: int, pending: tuple[int, ...]) -> None:
     async with mirror(2) as bench:
-        turn(bench, b0=False)
+        set_online(bench, b0=False)
         made = await bench.top.mknod(bench.requesting(), await bench.loc("new"), mode | 0o600, 0, 0)
 
-        assert counters(bench, 1, made.iatt.gfid) == {"trusted.afr.b0": owed}
+        assert counters(bench, 1, made.iatt.gfid) == {"trusted.afr.b0": pending}
 
 
 # --- split-brain, quorum ----------------------------------------------------------------------------------------------
 
 
 @in_both_loops
-async def test_p41_a_file_written_on_either_side_alone_does_not_open_for_appending() -> None:
+async def test_data_split_brain_fails_open_for_append() -> None:
     async with mirror(2) as bench:
         await bench.write("f", b"x")
         fd = await bench.open("f")
-        for away in (0, 1):
-            bench.switches[away].turn(False)
+        for offline in (0, 1):
+            bench.switches[offline].turn(False)
             await bench.top.writev(bench.call, fd, b"only on one", 0)
             await bench.top.flush(bench.call, fd)
-            bench.switches[away].turn(True)
+            bench.switches[offline].turn(True)
 
-        assert await code_of(bench.open("f", os.O_WRONLY | os.O_APPEND)) == errno.EIO
+        assert await errno_of(bench.open("f", os.O_WRONLY | os.O_APPEND)) == errno.EIO
 
 
 @in_both_loops
-async def test_p47_two_of_two_needed_and_one_down_neither_reads_nor_writes() -> None:
+async def test_fixed_quorum_of_two_refuses_io_with_one_replica() -> None:
     async with mirror(2, quorum_type="fixed", quorum_count=2) as bench:
         fd = await bench.create("f")
-        turn(bench, b1=False)
+        set_online(bench, b1=False)
 
-        assert await code_of(bench.top.writev(bench.call, fd, b"x", 0)) == errno.ENOTCONN
-        assert await code_of(bench.top.readv(bench.call, fd, 1, 0)) == errno.ENOTCONN
+        assert await errno_of(bench.top.writev(bench.call, fd, b"x", 0)) == errno.ENOTCONN
+        assert await errno_of(bench.top.readv(bench.call, fd, 1, 0)) == errno.ENOTCONN
 
 
 @in_both_loops
 @pytest.mark.parametrize(
-    ("quorum", "away", "code"),
+    ("quorum", "offline", "code"),
     [("auto", 0, errno.ENOTCONN), ("auto", 1, 0), ("none", 0, 0), ("none", 1, 0)],
 )
-async def test_p48_of_two_the_first_decides_where_quorum_is_auto(quorum: str, away: int, code: int) -> None:
+async def test_auto_quorum_of_two_requires_first_replica(quorum: str, offline: int, code: int) -> None:
     async with mirror(2, quorum_type=quorum) as bench:
         fd = await bench.create("f")
-        bench.switches[away].turn(False)
+        bench.switches[offline].turn(False)
 
-        assert await code_of(bench.top.writev(bench.call, fd, b"x", 0)) == code
-        assert await code_of(bench.top.readv(bench.call, fd, 1, 0)) == code
+        assert await errno_of(bench.top.writev(bench.call, fd, b"x", 0)) == code
+        assert await errno_of(bench.top.readv(bench.call, fd, 1, 0)) == code
 
 
 @in_both_loops
 @pytest.mark.parametrize(
-    ("options", "away", "code"),
+    ("options", "offline", "code"),
     [
         ({"quorum_type": "auto"}, 1, 0),
         ({"quorum_type": "auto"}, 2, errno.ENOTCONN),
         ({"quorum_type": "fixed", "quorum_count": 3}, 1, errno.ENOTCONN),
     ],
 )
-async def test_p49_three_copies_and_what_is_enough_of_them(options: dict[str, Any], away: int, code: int) -> None:
+async def test_three_replicas_serve_io_only_with_quorum(options: dict[str, Any], offline: int, code: int) -> None:
     async with mirror(3, **options) as bench:
         fd = await bench.create("f")
-        for switch in bench.switches[:away]:
+        for switch in bench.switches[:offline]:
             switch.turn(False)
 
-        assert await code_of(bench.top.writev(bench.call, fd, b"x", 0)) == code
-        assert await code_of(bench.top.readv(bench.call, fd, 1, 0)) == code
+        assert await errno_of(bench.top.writev(bench.call, fd, b"x", 0)) == code
+        assert await errno_of(bench.top.readv(bench.call, fd, 1, 0)) == code
 
 
 @in_both_loops
 @pytest.mark.parametrize(
-    ("count", "away", "code"), [(2, [0], errno.ENOTCONN), (1, [0], 0), (1, [0, 1], errno.ENOTCONN)]
+    ("count", "offline", "code"), [(2, [0], errno.ENOTCONN), (1, [0], 0), (1, [0, 1], errno.ENOTCONN)]
 )
-async def test_p50_an_application_lock_needs_the_quorum(count: int, away: list[int], code: int) -> None:
+async def test_posix_lock_requires_quorum(count: int, offline: list[int], code: int) -> None:
     async with mirror(2, quorum_type="fixed", quorum_count=count) as bench:
         fd = await bench.create("f")
-        for child in away:
+        for child in offline:
             bench.switches[child].turn(False)
 
-        assert await code_of(bench.top.lk(bench.call, fd, LockCommand.SET, Flock())) == code
+        assert await errno_of(bench.top.lk(bench.call, fd, LockCommand.SET, Flock())) == code
 
 
 @in_both_loops
 @pytest.mark.parametrize("how", ["known to be down", "refuse the lock"])
-async def test_p51_a_rename_below_quorum_leaves_every_child_with_the_old_name(how: str) -> None:
+async def test_rename_without_quorum_changes_no_replica(how: str) -> None:
     async with mirror(3) as bench:
         await bench.write("old", b"x")
         for switch in bench.switches[1:]:
@@ -218,7 +216,7 @@ async def test_p51_a_rename_below_quorum_leaves_every_child_with_the_old_name(ho
             else:
                 switch.refuse = lambda name, args: fail(errno.ENOTCONN) if name == "entrylk" else None
 
-        assert await code_of(bench.rename("old", "new")) == errno.ENOTCONN
+        assert await errno_of(bench.rename("old", "new")) == errno.ENOTCONN
         for brick_below in bench.bricks:
             assert "/old" in brick_below.image()
             assert "/new" not in brick_below.image()
@@ -229,7 +227,7 @@ async def test_p51_a_rename_below_quorum_leaves_every_child_with_the_old_name(ho
 
 @in_both_loops
 @pytest.mark.parametrize("stale", [0, 1])
-async def test_p55_a_listing_shows_the_size_that_good_copies_have_whatever_child_is_configured(stale: int) -> None:
+async def test_readdirp_never_reports_size_from_stale_replica(stale: int) -> None:
     async with mirror(2, read_subvolume="b1") as bench:
         await bench.write("f", bytes(1 << 10))
         bench.switches[stale].turn(False)
@@ -244,25 +242,25 @@ async def test_p55_a_listing_shows_the_size_that_good_copies_have_whatever_child
 
 
 @in_both_loops
-async def test_p56_a_directory_is_listed_from_the_copy_that_missed_nothing() -> None:
+async def test_readdir_skips_stale_read_subvolume() -> None:
     async with mirror(2, read_subvolume="b0") as bench:
         await bench.write("gone", b"x")
-        turn(bench, b0=False)
+        set_online(bench, b0=False)
         await bench.unlink("gone")
         await bench.write("new", b"x")
-        turn(bench, b0=True)
+        set_online(bench, b0=True)
 
         assert await bench.names() == ["new"]
 
 
 @in_both_loops
-async def test_p57_a_file_opened_while_a_child_was_away_is_written_there_once_it_is_back() -> None:
+async def test_fd_opened_during_outage_writes_to_returned_replica() -> None:
     async with mirror(2, self_heal_daemon=True) as bench:
-        turn(bench, b0=False)
+        set_online(bench, b0=False)
         fd = await bench.create("f")
         await bench.top.writev(bench.call, fd, b"one ", 0)
         await bench.top.flush(bench.call, fd)
-        turn(bench, b0=True)
+        set_online(bench, b0=True)
         await afr_of(bench).crawler.rest()
         assert bench.images_equal()
         await bench.top.writev(bench.call, fd, b"two", 4)
@@ -273,8 +271,8 @@ async def test_p57_a_file_opened_while_a_child_was_away_is_written_there_once_it
         assert not any(bench.marks())
 
 
-def test_p58_two_fds_that_write_one_file_do_not_wait_for_the_post_op_delay_of_each_other() -> None:
-    async def play() -> float:
+def test_two_writing_fds_do_not_wait_for_post_op_delay() -> None:
+    async def scenario() -> float:
         async with stage(2, post_op_delay=3.0) as (one,):
             fds = [await one.make(b"f", b"0123456789"), await one.open(b"f")]
             began = anyio.current_time()
@@ -284,12 +282,12 @@ def test_p58_two_fds_that_write_one_file_do_not_wait_for_the_post_op_delay_of_ea
                 await one.afr.flush(one.call, fd)
             return anyio.current_time() - began
 
-    assert run(play, seed=0).value < 0.1
+    assert run(scenario, seed=0).value < 0.1
 
 
 @in_both_loops
 @pytest.mark.parametrize("end", ["fsync", "flush"])
-async def test_p59_after_fsync_or_close_no_counter_is_left(end: str) -> None:
+async def test_fsync_or_flush_clears_all_pending_counters(end: str) -> None:
     async with mirror(2, post_op_delay=3600) as bench:
         await bench.write("f", b"0123456789")
         fd = await bench.open("f")
@@ -300,7 +298,7 @@ async def test_p59_after_fsync_or_close_no_counter_is_left(end: str) -> None:
 
 
 @in_both_loops
-async def test_p60_appending_causes_no_fsync() -> None:
+async def test_appending_causes_no_fsync() -> None:
     async with mirror(2) as bench:
         fd = await bench.create("f")
         for number in range(20):
@@ -311,18 +309,18 @@ async def test_p60_appending_causes_no_fsync() -> None:
 
 
 @in_both_loops
-async def test_p62_an_afr_is_down_below_its_quorum_and_up_again_with_it() -> None:
+async def test_afr_state_follows_loss_and_return_of_quorum() -> None:
     async with mirror(3) as bench:
         states = [bench.top.state]
         for children in ({"b0": False, "b2": False}, {"b2": True}):
-            turn(bench, **children)
+            set_online(bench, **children)
             states.append(bench.top.state)
 
         assert states == [State.UP, State.DOWN, State.UP]
 
 
 @pytest.mark.parametrize("copies", [2, 3])
-def test_p71_a_write_returns_at_once_where_a_connection_is_closed(copies: int) -> None:
+def test_killed_server_does_not_stall_writes(copies: int) -> None:
     tree = afr("mirror", *(brick(f"b{number}") for number in range(copies)), quorum="auto" if copies == 3 else "none")
     steps = [Step(0.0, Do.CREATE, b"x"), *(Step(1.0, Do.WRITE, b"x", number % 3) for number in range(10))]
     history = simulate(tree, [steps], [Fault(5.5, Go.KILL, "b1")], seed=3)

@@ -31,7 +31,7 @@ async def make_each_kind_of_change(vol):
 
 
 @pytest.mark.anyio
-async def test_a_killed_server_is_healed_after_its_restart(tmp_path):
+async def test_killed_server_is_healed_after_its_restart(tmp_path):
     bricks = [tmp_path / "a", tmp_path / "b"]
     for brick in bricks:
         brick.mkdir()
@@ -55,7 +55,7 @@ async def test_a_killed_server_is_healed_after_its_restart(tmp_path):
         assert (brick / "written").stat().st_mode & 0o777 == 0o600
 
 
-def test_a_tiered_tree_heals_both_levels():
+def test_tiered_tree_heals_both_levels():
     """One site and one brick of the other site miss the changes. Every node is a server, in virtual time."""
 
     async def main():

@@ -1,4 +1,4 @@
-"""`volgraph keep` alone looks after a mirror whose server comes and goes while another program works on it."""
+"""`volgraph keep` heals a mirror whose server restarts repeatedly under another client's workload."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Workload(threading.Thread):
         self._top = Afr("mirror", (client("a", a), client("b", b)), self_heal_daemon=False)
         self._random = random.Random(7)
         self.changes = 0
-        self.over = threading.Event()
+        self.stopping = threading.Event()
         self.error: BaseException | None = None
 
     def run(self) -> None:
@@ -41,7 +41,7 @@ class Workload(threading.Thread):
             with volgraph.open_sync(self._top) as volume:
                 for number in range(5):
                     volume.mkdir(f"/{number}")
-                while not self.over.is_set():
+                while not self.stopping.is_set():
                     self._change(volume)
                     self.changes += 1
                     time.sleep(0.01)
@@ -66,33 +66,33 @@ def working(a: Served, b: Served) -> Iterator[Workload]:
     try:
         yield workload
     finally:
-        workload.over.set()
+        workload.stopping.set()
         workload.join(HANG_SECONDS)
-        if workload.error is not None:  # it says more than what the caller has missed since
+        if workload.error is not None:  # more informative than the caller's timeout
             raise workload.error
 
 
 @attrs.frozen
 class Log:
-    """What `volgraph keep` tells."""
+    """The log of `volgraph keep`."""
 
     file: Path
 
     def events(self, *words: str) -> list[str]:
-        """Those with one of these words."""
+        """Return the events that contain one of these words."""
         return [text for text in EVENT.findall(self.file.read_text()) if any(word in text for word in words)]
 
 
-def lose_and_bring_back(b: Served, in_order: bool, workload: Workload, log: Log) -> None:
-    """End a server while the program works; start it again, and wait until it has what it missed.
+def restart_server(b: Served, gracefully: bool, workload: Workload, log: Log) -> None:
+    """Stop a server under the workload, restart it, and wait until it is healed.
 
-    If the end cuts a write off, its outcome is unknown on b. The heal then takes either copy, and may name a, too.
+    A write that the stop interrupts has an unknown outcome on b. The heal may then pick either source, and name a.
     """
     losses = len(log.events("b went offline"))
-    (b.stop if in_order else b.kill)()
-    wait_until(lambda: len(log.events("b went offline")) > losses, "the loss is told")
+    (b.stop if gracefully else b.kill)()
+    wait_until(lambda: len(log.events("b went offline")) > losses, "the outage is logged")
     done = workload.changes
-    wait_until(lambda: workload.changes > done + 20, "work goes on")
+    wait_until(lambda: workload.changes > done + 20, "the workload continues")
     b.start()
     wait_until(
         lambda: re.search(r" on (a, )?b$", log.events("b went offline", "has healed")[-1]), "what b missed is healed"
@@ -115,20 +115,22 @@ def check(folder: Path, rounds: int) -> None:
             with working(a, b) as workload:
                 wait_until(lambda: workload.changes > 20, "the workload has begun")
                 for number in range(rounds):
-                    lose_and_bring_back(b, number % 2 == 1, workload, log)
-            wait_until(lambda: contents(folder / "a") == contents(folder / "b"), "the copies are equal")
+                    restart_server(b, number % 2 == 1, workload, log)
+            wait_until(lambda: contents(folder / "a") == contents(folder / "b"), "the replicas are equal")
         finally:
             keep.send_signal(signal.SIGTERM)
             assert keep.wait(HANG_SECONDS) == 0
             keep.stdout.close()
-    told = [re.sub("offline: .*", "offline", text) for text in log.events("") if not re.search("healed|removed", text)]
-    assert told == ["mirror: replica b went offline", "mirror: replica b is back online"] * rounds
+    events_logged = [
+        re.sub("offline: .*", "offline", text) for text in log.events("") if not re.search("healed|removed", text)
+    ]
+    assert events_logged == ["mirror: replica b went offline", "mirror: replica b is back online"] * rounds
 
 
-def test_a_server_that_comes_and_goes_is_healed_and_each_event_is_told_once(tmp_path: Path) -> None:
+def test_keeper_heals_restarted_server_and_logs_each_event_once(tmp_path: Path) -> None:
     check(tmp_path, rounds=2)
 
 
 @pytest.mark.soak
-def test_a_server_comes_and_goes_a_hundred_times(tmp_path: Path) -> None:
+def test_keeper_heals_through_a_hundred_server_restarts(tmp_path: Path) -> None:
     check(tmp_path, rounds=100)

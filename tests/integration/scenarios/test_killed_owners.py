@@ -1,5 +1,7 @@
-"""Programs work on one local mirror while the owner of its disks is killed again and again: nothing that was
-acknowledged is lost, no line is torn or there twice, and the copies are equal in the end."""
+"""Clients write to a local mirror while the owner of its bricks is killed repeatedly.
+
+No acknowledged write is lost, no line is torn or duplicated, and the replicas end up equal.
+"""
 
 from __future__ import annotations
 
@@ -26,20 +28,20 @@ from tests.support.sharing.scene import program, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS, wait_until
 
 WRITERS = 4
-LOOK_EVERY = 4
-"""After so many kills a person looks at the volume."""
-HASTE_EVERY = 5
-"""After so many kills the next owner is killed at once."""
+STATUS_EVERY = 4
+"""The number of kills between runs of `volgraph status`."""
+EARLY_KILL_EVERY = 5
+"""Every nth owner is killed without waiting for a write."""
 
 
 def owner_of(brick: Path) -> int:
-    """The process that has a brick; 0 while there is none."""
+    """Return the pid of the brick's owner, or 0 if it has none."""
     record = dict(line.split(" ", 1) for line in (brick / ".glusterfs/volgraph.owner").read_text().splitlines())
     return int(record["pid"]) if record.get("clean") == "0" else 0
 
 
 def next_owner(brick: Path, last: int) -> int:
-    """0: there is none yet."""
+    """Return the pid of the successor of `last`, or 0 if there is none yet."""
     pid = owner_of(brick)
     return 0 if pid == last else pid
 
@@ -56,8 +58,8 @@ def wait_while_writing(condition: Callable[[], int], writers: Iterable[subproces
     return wait_until(checked, what)
 
 
-def storm(folder: Path, kills: int, seed: int) -> tuple[list[Promised], str]:
-    """What the writers were promised, and the spec. One owner after the other is killed, or told to end."""
+def kill_owners(folder: Path, kills: int, seed: int) -> tuple[list[Promised], str]:
+    """Kill or terminate successive owners. Return each writer's acknowledged changes, and the spec."""
     rng, spec = random.Random(seed), write_mirror_spec(folder)
     with ExitStack() as stack:
         first = stack.enter_context(program(spec))
@@ -78,20 +80,20 @@ def storm(folder: Path, kills: int, seed: int) -> tuple[list[Promised], str]:
             assert writer.stdout.readline() == "open\n"
         log = folder / "a" / LOG[1:]
         for number in range(kills):
-            if number % HASTE_EVERY:  # else this owner may not even have let the writers in
+            if number % EARLY_KILL_EVERY:  # otherwise the writers may not even have connected
                 wait_while_writing(partial(has_grown, log, log.stat().st_size), writers, "a write")
             time.sleep(rng.random() * 0.7)  # any moment will do
             os.kill(owner, rng.choice([signal.SIGKILL, signal.SIGTERM]))
-            if number % LOOK_EVERY == 1:  # it meets no owner, or has the disks itself for a moment
-                told = command_process("status", spec)
-                assert told.returncode == 0, told
+            if number % STATUS_EVERY == 1:  # it finds no owner, or briefly owns the bricks itself
+                status = command_process("status", spec)
+                assert status.returncode == 0, status
             owner = wait_while_writing(partial(next_owner, folder / "a", owner), writers, "the next owner")
-        promised = [Promised(**json.loads(writer.communicate(timeout=HANG_SECONDS)[0])) for writer in writers]
-        os.kill(owner, signal.SIGTERM)  # it would wait for further programs
-    return promised, spec
+        acknowledged = [Promised(**json.loads(writer.communicate(timeout=HANG_SECONDS)[0])) for writer in writers]
+        os.kill(owner, signal.SIGTERM)  # it would wait for more clients
+    return acknowledged, spec
 
 
-def judge(folder: Path, spec: str, promised: list[Promised]) -> None:
+def assert_nothing_lost(folder: Path, spec: str, acknowledged: list[Promised]) -> None:
     healed = command("heal", spec)
     assert healed.returncode == 0, healed
     a, b = folder / "a", folder / "b"
@@ -99,31 +101,31 @@ def judge(folder: Path, spec: str, promised: list[Promised]) -> None:
     assert marks(a) + marks(b) == []
 
     found = Counter((a / LOG[1:]).read_text().splitlines())
-    appended = {line for each in promised for line in each.appended}
-    in_doubt = {line for each in promised for line in each.in_doubt}
+    appended = {line for each in acknowledged for line in each.appended}
+    in_doubt = {line for each in acknowledged for line in each.in_doubt}
     assert appended <= found.keys() <= appended | in_doubt
     assert set(found.values()) == {1}
 
-    counted = [number for each in promised for number in each.counted]
-    assert len(set(counted)) == len(counted), "two writers had the lock at once"
+    counted = [number for each in acknowledged for number in each.counted]
+    assert len(set(counted)) == len(counted), "two writers held the lock concurrently"
     assert int((a / COUNT[1:]).read_text()) >= max(counted)
 
-    files = {path: text for each in promised for path, text in each.files.items()}
+    files = {path: text for each in acknowledged for path, text in each.files.items()}
     assert {f"/{path.name}" for path in a.iterdir() if path.name[0] == "w"} == files.keys()
     for path, text in files.items():
         assert (a / path[1:]).read_text() == text, path
 
 
-def test_killed_owners_take_nothing_with_them(tmp_path: Path) -> None:
-    promised, spec = storm(tmp_path, kills=4, seed=1)
-    judge(tmp_path, spec, promised)
+def test_killing_owners_loses_no_acknowledged_write(tmp_path: Path) -> None:
+    acknowledged, spec = kill_owners(tmp_path, kills=4, seed=1)
+    assert_nothing_lost(tmp_path, spec, acknowledged)
 
 
 @pytest.mark.soak
-def test_two_hundred_killed_owners_take_nothing_with_them(
+def test_killing_200_owners_loses_no_acknowledged_write(
     tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
-    promised, spec = storm(tmp_path, kills=200, seed=2)
-    judge(tmp_path, spec, promised)
-    kept = sum(len(each.appended) + len(each.counted) for each in promised)
+    acknowledged, spec = kill_owners(tmp_path, kills=200, seed=2)
+    assert_nothing_lost(tmp_path, spec, acknowledged)
+    kept = sum(len(each.appended) + len(each.counted) for each in acknowledged)
     record_property("killed owners", f"200 owners killed, {kept} lines and counts acknowledged, none lost")

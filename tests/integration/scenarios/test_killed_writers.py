@@ -1,4 +1,4 @@
-"""A client killed by SIGKILL in the midst of changes over real sockets loses nothing acked, and leaves its marks."""
+"""A client killed in mid-change over real sockets loses no acknowledged write, and leaves a changelog to heal from."""
 
 from __future__ import annotations
 
@@ -28,30 +28,30 @@ Files = dict[str, dict[int, int]]
 
 
 def killed_after(lines: int, ports: list[int], seed: int, log: Path) -> list[str]:
-    """What a writer said until it was killed, at a moment of no one's choosing after so many lines."""
+    """Kill a writer at an arbitrary moment after it has printed `lines` lines, and return its output."""
     command = [sys.executable, "-m", "tests.support.scenarios.killed_writer", *map(str, ports), str(seed)]
     with log.open("ab") as errors:
         writer = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=errors)
     assert writer.stdout is not None
-    said = b""
+    output = b""
     try:
-        while said.count(b"\n") < lines:
+        while output.count(b"\n") < lines:
             ready, _, _ = select.select([writer.stdout], [], [], SILENCE_SECONDS)
             more = os.read(writer.stdout.fileno(), 1 << 16) if ready else b""
             assert more, f"the writer ended: {log.read_text()}"
-            said += more
+            output += more
     finally:
         writer.kill()
-        said += writer.stdout.read()
+        output += writer.stdout.read()
         writer.stdout.close()
         writer.wait()
-    return said.decode().splitlines()
+    return output.decode().splitlines()
 
 
-def replay(said: list[str], files: Files) -> list[str]:
-    """Apply what was acked; the one change, if any, that was begun and not acked."""
+def replay(output: list[str], files: Files) -> list[str]:
+    """Apply the acknowledged changes. Return the change that was in flight, if any."""
     open_change: list[str] = []
-    for line in said:
+    for line in output:
         words = line.split()
         if words[0] == "about":
             open_change = words[1:]
@@ -73,7 +73,7 @@ def apply(words: list[str], files: Files) -> None:
             del files[name]
 
 
-async def found(volume: volgraph.Volume) -> Files:
+async def read_files(volume: volgraph.Volume) -> Files:
     files: Files = {}
     for name in await volume.listdir("/"):
         data = await volume.read_bytes(f"/{name}")
@@ -84,7 +84,7 @@ async def found(volume: volgraph.Volume) -> Files:
     return files
 
 
-async def killed_again_and_again(folder: Path, rounds: int, seed: int) -> int:
+async def kill_writers(folder: Path, rounds: int, seed: int) -> int:
     rng, acked = random.Random(seed), 0
     bricks = [folder / name for name in ("a", "b")]
     for brick in bricks:
@@ -93,32 +93,32 @@ async def killed_again_and_again(folder: Path, rounds: int, seed: int) -> int:
     with Served.brick(bricks[0]) as one, Served.brick(bricks[1]) as two:
         ports = [one.port, two.port]
         for number in range(rounds):
-            said = killed_after(rng.randrange(LINES_MAX), ports, seed * 1000 + number, folder / "writer.log")
-            acked += sum(not line.startswith("about") for line in said)
-            maybe = replay(said, files)
+            output = killed_after(rng.randrange(LINES_MAX), ports, seed * 1000 + number, folder / "writer.log")
+            acked += sum(not line.startswith("about") for line in output)
+            in_flight = replay(output, files)
             unequal = differences(without_links(contents(bricks[0])), without_links(contents(bricks[1])))
             async with volgraph.open(mirror_at_ports(ports)) as volume:
-                marked = await volume.heal()
-                assert marked.clean, marked
-                seen = await found(volume)
-            with_maybe = {name: dict(blocks) for name, blocks in files.items()}
-            if maybe:
-                apply(maybe, with_maybe)
-            assert seen in (files, with_maybe), (number, maybe)
-            assert not unequal or marked.healed, (number, unequal)
+                report = await volume.heal()
+                assert report.clean, report
+                seen = await read_files(volume)
+            with_in_flight = {name: dict(blocks) for name, blocks in files.items()}
+            if in_flight:
+                apply(in_flight, with_in_flight)
+            assert seen in (files, with_in_flight), (number, in_flight)
+            assert not unequal or report.healed, (number, unequal)
             assert differences(contents(bricks[0]), contents(bricks[1])) == []
             files = seen
     return acked
 
 
-async def test_a_killed_writer_loses_nothing_that_was_acked_and_leaves_no_difference_unmarked(tmp_path: Path) -> None:
-    assert await killed_again_and_again(tmp_path, rounds=6, seed=1) > 0
+async def test_killed_writer_loses_no_acknowledged_write_and_replicas_converge(tmp_path: Path) -> None:
+    assert await kill_writers(tmp_path, rounds=6, seed=1) > 0
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(2, 6))
-async def test_many_killed_writers_lose_nothing_that_was_acked(
+async def test_many_killed_writers_lose_no_acknowledged_write(
     tmp_path: Path, seed: int, record_property: Callable[[str, object], None]
 ) -> None:
-    acked = await killed_again_and_again(tmp_path, rounds=100, seed=seed)
+    acked = await kill_writers(tmp_path, rounds=100, seed=seed)
     record_property("killed writers", f"seed {seed}: 100 writers killed, {acked} changes acked, none lost")

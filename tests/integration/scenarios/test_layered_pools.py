@@ -138,7 +138,7 @@ def test_one_heal_refills_a_replaced_disk(layers):
 
 
 @pytest.mark.parametrize("layers", ["afr", "afr/server"])
-def test_changes_made_while_the_disk_was_dead_survive_its_replacement(layers):
+def test_changes_during_disk_failure_survive_its_replacement(layers):
     write_all(layers, b"first")
     removed, moved = stored_on("a")
     with offline("a"), opened(layers) as vol:
@@ -222,7 +222,7 @@ def test_backlog_that_cannot_be_counted_degrades_the_status(monkeypatch):
 
 
 @pytest.mark.parametrize("layers", ["server/follow", "server/server/follow"])
-def test_heal_through_a_client_updates_the_offsite_copy_and_checks_the_pool(layers):
+def test_remote_heal_updates_offsite_copy_and_checks_pool(layers):
     with opened(layers) as vol:
         vol.write_bytes("/file", b"data")
         assert vol.heal().clean

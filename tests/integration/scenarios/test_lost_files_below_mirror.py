@@ -103,7 +103,7 @@ MISSED = {
 
 
 @pytest.mark.parametrize("missed", MISSED)
-def test_heal_recovers_files_whose_entry_changes_the_other_replica_missed(site, missed):
+def test_heal_recovers_lost_files_despite_missed_entry_changes(site, missed):
     steps, expected = MISSED[missed]
     with near_offline(), site.open() as vol:
         for method, *paths in map(str.split, steps):
@@ -116,7 +116,7 @@ def test_heal_recovers_files_whose_entry_changes_the_other_replica_missed(site, 
 
 @pytest.mark.parametrize("layout", ["local", "served"])
 @pytest.mark.parametrize("returns", [True, False])
-def test_recovery_waits_for_an_offline_replica_with_a_newer_version(layout, returns, tmp_path, monkeypatch, caplog):
+def test_recovery_waits_for_offline_replica_with_newer_version(layout, returns, tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     site = Site(layout, others=("near", "third"))
     with site.open() as vol:

@@ -1,4 +1,4 @@
-"""What mirrors and unifies do, shown on real directories and real processes."""
+"""Failover, healing and brick layout of mirrors and pools, on real directories and processes."""
 
 import errno
 import time
@@ -44,7 +44,7 @@ def anyio_backend() -> str:
 
 @pytest.fixture
 def serve(tmp_path: Path) -> Iterator[Serve]:
-    """Start servers over new directories; they end with the test."""
+    """A function that starts a server on a new directory. The servers stop with the test."""
     with ExitStack() as servers:
 
         def start(name: str) -> Served:
@@ -63,7 +63,7 @@ async def heal(volume: volgraph.Volume) -> None:
     assert (report.pending, report.split_brain, report.failed) == ([], [], [])
 
 
-def assert_alike(*bricks: Path) -> None:
+def assert_bricks_equal(*bricks: Path) -> None:
     first, *others = map(contents, bricks)
     assert first
     for other in others:
@@ -73,7 +73,7 @@ def assert_alike(*bricks: Path) -> None:
 # --- a server that dies, or falls silent -------------------------------------------------------------------------
 
 
-async def test_a_killed_server_delays_no_write(serve: Serve, tmp_path: Path) -> None:
+async def test_killed_server_delays_no_write(serve: Serve, tmp_path: Path) -> None:
     """The client fails over by itself: there is no shared address, no heartbeat, and nothing to take over."""
     one, two = serve("one"), serve("two")
     mirror = Afr("mirror", [client("c1", one, timeout=NEVER), client("c2", two)])
@@ -88,10 +88,10 @@ async def test_a_killed_server_delays_no_write(serve: Serve, tmp_path: Path) -> 
         one.start()
         await until_state(volume, "c1", State.UP)
         await heal(volume)
-    assert_alike(tmp_path / "one", tmp_path / "two")
+    assert_bricks_equal(tmp_path / "one", tmp_path / "two")
 
 
-async def test_a_silent_server_delays_one_write_by_the_timeout(serve: Serve, tmp_path: Path) -> None:
+async def test_silent_server_delays_one_write_by_timeout(serve: Serve, tmp_path: Path) -> None:
     one, two = serve("one"), serve("two")
     mirror = Afr("mirror", [client("c1", one, timeout=TIMEOUT), client("c2", two)])
     async with volgraph.open(mirror, wait=HANG_SECONDS) as volume, volume.open("/f", "wb") as file:
@@ -107,13 +107,13 @@ async def test_a_silent_server_delays_one_write_by_the_timeout(serve: Serve, tmp
         one.thaw()
         await until_state(volume, "c1", State.UP)
         await heal(volume)
-    assert_alike(tmp_path / "one", tmp_path / "two")
+    assert_bricks_equal(tmp_path / "one", tmp_path / "two")
 
 
-async def test_a_program_waits_the_whole_time_for_a_silent_server_once(
+async def test_reopening_volume_waits_only_briefly_for_known_silent_server(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """When it opens the volume again, the server has a second to answer, and is back as soon as it does."""
+    """On the second open the server gets a second to reply, and is used again as soon as it does."""
     one, two = serve("one"), serve("two")
 
     def mirror_with_timeout(seconds: float) -> Afr:
@@ -135,14 +135,14 @@ async def test_a_program_waits_the_whole_time_for_a_silent_server_once(
 
 
 @pytest.mark.parametrize("writes", [True, False])
-async def test_servers_are_restarted_in_turn_as_soon_as_status_is_healthy(serve: Serve, writes: bool) -> None:
-    """Another program heals the first server before the running one has even connected to it again."""
+async def test_healthy_status_means_next_server_can_be_restarted(serve: Serve, writes: bool) -> None:
+    """Another client heals the first server before the running client has reconnected to it."""
     one, two = serve("one"), serve("two")
     slow = client("c1", one)
 
     async with volgraph.open(Afr("mirror", [slow, client("c2", two)])) as volume:
         await volume.write_bytes("/f", b"old")
-        slow.remote_subvolume = "none"  # it is not let in, until this test says so
+        slow.remote_subvolume = "none"  # the handshake fails until this is reset
         one.kill()
         await until_state(volume, "c1", State.DOWN)
         if writes:
@@ -156,17 +156,17 @@ async def test_servers_are_restarted_in_turn_as_soon_as_status_is_healthy(serve:
             assert [each.line for each in health.commands] == ["volgraph status SPEC"]
             slow.remote_subvolume = "brick"
             with anyio.fail_after(HANG_SECONDS):
-                while (await health_of(other.graph)).verdict != "healthy":  # noqa: ASYNC110 (as a person does)
+                while (await health_of(other.graph)).verdict != "healthy":  # noqa: ASYNC110 (polls like an operator)
                     await anyio.sleep(0.02)
         two.kill()
         await until_state(volume, "c2", State.DOWN)
         assert await volume.read_bytes("/f") == (b"new" if writes else b"old")
 
 
-async def test_a_change_outlives_the_second_server_after_another_program_has_healed_the_first(
+async def test_client_fails_over_to_replica_healed_by_another_client(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The program has seen that the first copy was blamed, and must not remember that."""
+    """The client saw the first replica blamed, and must not keep relying on that."""
     monkeypatch.setattr(HealDaemon, "wake", lambda self: None)
     monkeypatch.setattr(outdated, "POLL_SECONDS", 0.02)
     one, two = serve("one"), serve("two")
@@ -181,10 +181,10 @@ async def test_a_change_outlives_the_second_server_after_another_program_has_hea
             await volume.mkdir("/blamed")
             async with volgraph.open(client_mirror(one, two)) as other:
                 await heal(other)
-                while (await health_of(other.graph)).verdict != "healthy":  # noqa: ASYNC110 (as a person does)
+                while (await health_of(other.graph)).verdict != "healthy":  # noqa: ASYNC110 (polls like an operator)
                     await anyio.sleep(0.02)
         assert volume.graph.top.replicas.last_readable(ROOT_GFID) != {1}
-        two.kill()  # the program does not know it yet
+        two.kill()  # the client has not noticed yet
         await volume.mkdir("/last")
 
 
@@ -196,8 +196,8 @@ async def refusal_of(top: Translator) -> str:
     return str(caught.value)
 
 
-async def test_a_program_that_starts_beside_an_older_copy_is_told_by_one_that_knows_it(serve: Serve) -> None:
-    """It would read old text, and say that work goes on."""
+async def test_new_client_learns_of_stale_replica_from_running_client(serve: Serve) -> None:
+    """Otherwise it would read stale data and report the volume as available."""
     one, two = serve("one"), serve("two")
     async with volgraph.open(client_mirror(one, two)) as volume:
         await volume.write_bytes("/f", b"old")
@@ -213,16 +213,16 @@ async def test_a_program_that_starts_beside_an_older_copy_is_told_by_one_that_kn
                 await volume.graph.next_change()
         with anyio.fail_after(HANG_SECONDS):
             while "c2: it lacks changes that c1 has" not in await refusal_of(client_mirror(one, two)):
-                pass  # it has given up before c2 answered
+                pass  # the open timed out before c2 replied
         one.start()
         async with volgraph.open(client_mirror(one, two)) as other:
             assert await other.read_bytes("/f") == b"new"
     one.stop()
-    async with volgraph.open(client_mirror(one, two)) as other:  # nobody is there who could know
+    async with volgraph.open(client_mirror(one, two)) as other:  # no remaining client knows that c2 is stale
         assert other.graph.node("c1").state is State.DOWN
 
 
-async def test_a_program_that_meets_the_older_copy_first_is_told_too(serve: Serve) -> None:
+async def test_first_client_to_reconnect_refuses_stale_replica(serve: Serve) -> None:
     one, two = serve("one"), serve("two")
     async with volgraph.open(client_mirror(one, two)) as reader:
         await reader.write_bytes("/f", b"old")
@@ -242,8 +242,7 @@ async def test_a_program_that_meets_the_older_copy_first_is_told_too(serve: Serv
                 await reader.read_bytes("/f")
 
 
-async def test_a_server_that_falls_silent_in_the_middle_of_a_write(serve: Serve, tmp_path: Path) -> None:
-    """The write under way is the one that waits; it ends well, and nothing of it is lost."""
+async def test_write_completes_when_server_freezes_midway(serve: Serve, tmp_path: Path) -> None:
     one, two = serve("one"), serve("two")
     mirror = Afr("mirror", [client("c1", one, timeout=TIMEOUT), client("c2", two)])
     data = bytes(range(256)) * 4096 * 8
@@ -258,11 +257,11 @@ async def test_a_server_that_falls_silent_in_the_middle_of_a_write(serve: Serve,
         one.thaw()
         await until_state(volume, "c1", State.UP)
         await heal(volume)
-    assert_alike(tmp_path / "one", tmp_path / "two")
+    assert_bricks_equal(tmp_path / "one", tmp_path / "two")
     assert (tmp_path / "one/f").read_bytes() == data
 
 
-async def test_a_lock_outlives_the_server_that_died(serve: Serve) -> None:
+async def test_lock_survives_failure_of_each_server_in_turn(serve: Serve) -> None:
     """A lock is held on every brick. One remaining brick is enough to keep it, and a brick that returns does not grant
     it to another client."""
     one, two = serve("one"), serve("two")
@@ -303,7 +302,7 @@ async def test_a_lock_outlives_the_server_that_died(serve: Serve) -> None:
         assert not await is_refused(theirs)
 
 
-async def test_who_loses_its_lock_with_its_server_is_told(serve: Serve) -> None:
+async def test_write_after_losing_lock_with_server_raises_ebadfd(serve: Serve) -> None:
     one = serve("one")
     async with volgraph.open(client("c1", one)) as mine, volgraph.open(client("c1", one)) as theirs:
         await mine.write_bytes("/f", b"x" * 100)
@@ -324,29 +323,29 @@ async def test_who_loses_its_lock_with_its_server_is_told(serve: Serve) -> None:
         assert await mine.read_bytes("/f") == b"x" * 100
 
 
-# --- where the copies are ----------------------------------------------------------------------------------------
+# --- replica placement ---
 
 
 PLACES = {"local and remote": ("a", "b"), "several remote": ("", "ab"), "several local": ("abc", "")}
-"""Which bricks are directories here, and which are served."""
+"""The local bricks and the served bricks of each layout."""
 
 
 @pytest.mark.parametrize("where", PLACES)
-async def test_reads_writes_and_appends_go_on_without_a_brick(where: str, serve: Serve, tmp_path: Path) -> None:
-    """The brick that is lost is a server that is killed, or a disk that is not there."""
-    here, there = PLACES[where]
-    servers = {name: serve(name) for name in there}
-    for name in here:
+async def test_io_continues_without_one_local_or_remote_brick(where: str, serve: Serve, tmp_path: Path) -> None:
+    """The lost brick is a killed server or a missing disk."""
+    local_names, served_names = PLACES[where]
+    servers = {name: serve(name) for name in served_names}
+    for name in local_names:
         (tmp_path / name).mkdir()
 
     def mixed_mirror() -> Translator:
         remote = [client(name, server) for name, server in servers.items()]
-        return Afr("mirror", [*(local(tmp_path, name) for name in here), *remote])
+        return Afr("mirror", [*(local(tmp_path, name) for name in local_names), *remote])
 
     async with volgraph.open(mixed_mirror()) as volume:
         for name in ("/kept", "/grows", "/deleted", "/obsolete"):
             await volume.write_bytes(name, b"before\n")
-    (tmp_path / "b").rename(tmp_path / "away") if here == "abc" else servers["b"].kill()
+    (tmp_path / "b").rename(tmp_path / "away") if local_names == "abc" else servers["b"].kill()
     async with volgraph.open(mixed_mirror()) as volume:
         assert volume.graph.node("b").state is State.DOWN
         assert await volume.read_bytes("/kept") == b"before\n"
@@ -355,20 +354,20 @@ async def test_reads_writes_and_appends_go_on_without_a_brick(where: str, serve:
         await volume.write_bytes("/obsolete", b"new\n")
         await volume.write_bytes("/new", b"new\n")
         await volume.unlink("/deleted")
-    (tmp_path / "away").rename(tmp_path / "b") if here == "abc" else servers["b"].start()
+    (tmp_path / "away").rename(tmp_path / "b") if local_names == "abc" else servers["b"].start()
     async with volgraph.open(mixed_mirror()) as volume:
         assert await volume.read_bytes("/grows") == b"before\nafter\n"
         await heal(volume)
-    assert_alike(*(tmp_path / name for name in here + there))
+    assert_bricks_equal(*(tmp_path / name for name in local_names + served_names))
     assert sorted(path.name for path in (tmp_path / "b").glob("[a-z]*")) == ["grows", "kept", "new", "obsolete"]
 
 
-# --- which copy counts -------------------------------------------------------------------------------------------
+# --- heal direction ---
 
 
 @pytest.fixture
-async def one_stayed_behind(tmp_path: Path, anyio_backend: str) -> Path:
-    """Two bricks, of which `b` was away while everything happened that can happen to a file."""
+async def stale_mirror(tmp_path: Path, anyio_backend: str) -> Path:
+    """Two bricks, of which `b` missed a write, a truncation, a deletion and a creation."""
     for name in "ab":
         (tmp_path / name).mkdir()
     async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b")) as volume:
@@ -386,42 +385,42 @@ async def one_stayed_behind(tmp_path: Path, anyio_backend: str) -> Path:
 
 
 def unhealed(folder: Path) -> Translator:
-    """It reads from `b` if it may, and heals nothing by itself."""
+    """Return a mirror that prefers to read from `b`, and has no background healer."""
     return disk_mirror(folder / "a", folder / "b", read_subvolume="b", self_heal_daemon=False)
 
 
-async def test_the_newest_copy_is_found_before_any_is_healed(one_stayed_behind: Path) -> None:
-    async with volgraph.open(unhealed(one_stayed_behind)) as volume:
+async def test_reads_use_newest_replica_before_any_heal(stale_mirror: Path) -> None:
+    async with volgraph.open(unhealed(stale_mirror)) as volume:
         assert await volume.read_bytes("/changed") == b"the newer text"
         assert await volume.read_bytes("/cut") == b"the"
         assert sorted(await volume.listdir("/")) == ["changed", "cut", "made"]
-    assert (one_stayed_behind / "b/changed").read_bytes() == b"the older text, which is longer"
+    assert (stale_mirror / "b/changed").read_bytes() == b"the older text, which is longer"
 
 
-async def test_obsolete_copies_are_overwritten(one_stayed_behind: Path) -> None:
-    async with volgraph.open(unhealed(one_stayed_behind)) as volume:
+async def test_heal_overwrites_stale_files(stale_mirror: Path) -> None:
+    async with volgraph.open(unhealed(stale_mirror)) as volume:
         await heal(volume)
-    assert (one_stayed_behind / "b/changed").read_bytes() == b"the newer text"
-    assert (one_stayed_behind / "b/cut").read_bytes() == b"the"
+    assert (stale_mirror / "b/changed").read_bytes() == b"the newer text"
+    assert (stale_mirror / "b/cut").read_bytes() == b"the"
 
 
-async def test_missing_copies_are_made(one_stayed_behind: Path) -> None:
-    async with volgraph.open(unhealed(one_stayed_behind)) as volume:
+async def test_heal_creates_missing_files(stale_mirror: Path) -> None:
+    async with volgraph.open(unhealed(stale_mirror)) as volume:
         await heal(volume)
-    assert (one_stayed_behind / "b/made/deep/file").read_bytes() == b"made"
+    assert (stale_mirror / "b/made/deep/file").read_bytes() == b"made"
 
 
-async def test_copies_of_what_was_deleted_are_removed(one_stayed_behind: Path) -> None:
-    async with volgraph.open(unhealed(one_stayed_behind)) as volume:
+async def test_heal_removes_deleted_files(stale_mirror: Path) -> None:
+    async with volgraph.open(unhealed(stale_mirror)) as volume:
         await heal(volume)
-    assert not (one_stayed_behind / "b/deleted").exists()
+    assert not (stale_mirror / "b/deleted").exists()
 
 
 # --- bricks are plain directories --------------------------------------------------------------------------------
 
 
-async def test_directories_that_were_full_before_become_a_mirror(tmp_path: Path) -> None:
-    """Copies of one directory, made without us: their files get gfids when they are first met, the same on both."""
+async def test_identical_existing_directories_become_a_mirror(tmp_path: Path) -> None:
+    """The copies were made out of band. Each file gets the same gfid on both at its first lookup."""
     for name in "ab":
         (tmp_path / name / "photos").mkdir(parents=True)
         (tmp_path / name / "photos/cat").write_bytes(b"meow")
@@ -432,10 +431,10 @@ async def test_directories_that_were_full_before_become_a_mirror(tmp_path: Path)
         await volume.write_bytes("/photos/cat", b"purr")
         await volume.rename("/photos", "/pets")
     assert (tmp_path / "a/pets/cat").read_bytes() == b"purr"
-    assert_alike(tmp_path / "a", tmp_path / "b")
+    assert_bricks_equal(tmp_path / "a", tmp_path / "b")
 
 
-async def test_a_directory_that_is_full_already_is_copied_to_an_empty_one(tmp_path: Path) -> None:
+async def test_accept_copies_existing_directory_to_empty_brick(tmp_path: Path) -> None:
     (tmp_path / "a/photos/old/older").mkdir(parents=True)
     (tmp_path / "b").mkdir()
     for number in range(20):
@@ -448,10 +447,10 @@ async def test_a_directory_that_is_full_already_is_copied_to_an_empty_one(tmp_pa
         assert report.clean, report
         assert await volume.read_bytes("/photos/link") == b"meow"
     assert (tmp_path / "b/photos/old/older/cat").read_bytes() == b"meow"
-    assert_alike(tmp_path / "a", tmp_path / "b")
+    assert_bricks_equal(tmp_path / "a", tmp_path / "b")
 
 
-async def test_files_are_read_directly_on_a_brick(tmp_path: Path) -> None:
+async def test_bricks_store_plain_readable_files(tmp_path: Path) -> None:
     for name in "ab":
         (tmp_path / name).mkdir()
     async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b")) as volume:

@@ -1,4 +1,4 @@
-"""A mirror of two pools, of two disks each: what a person sees when a disk of one goes."""
+"""Disk failures in a mirror of two pools with two disks each."""
 
 import errno
 import os
@@ -62,12 +62,12 @@ def read_all() -> dict[str, bytes | int | None]:
     return found
 
 
-def on(disk: str) -> list[str]:
+def files_on(disk: str) -> list[str]:
     return [name for name in NAMES if os.path.exists(disk + name)]
 
 
 @contextmanager
-def away(disk: str) -> Iterator[None]:
+def offline(disk: str) -> Iterator[None]:
     os.rename(disk, "away")
     yield
     os.rename("away", disk)
@@ -78,29 +78,29 @@ def replace(disk: str) -> None:
     os.mkdir(disk)
 
 
-def test_a_version_that_only_a_disk_has_which_is_away_is_not_replaced_by_an_old_one() -> None:
-    with away("n1"):
+def test_stale_pool_is_not_read_while_newest_disk_is_offline() -> None:
+    with offline("n1"):
         write_all(b"the second")
-    only_on_c = on("c")
-    with away("c"):
+    only_on_c = files_on("c")
+    with offline("c"):
         assert read_all() == {name: errno.ENOTCONN if name in only_on_c else b"the second" for name in NAMES}
     assert main(["heal", "p.vol"]) == 0
-    with away("c"):
+    with offline("c"):
         assert set(read_all().values()) == {b"the second"}
 
 
-def test_each_file_is_named_that_goes_back_in_time_with_a_lost_disk(caplog: pytest.LogCaptureFixture) -> None:
-    with away("n1"):
+def test_each_file_rolled_back_by_disk_loss_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    with offline("n1"):
         write_all(b"the second")
-    lost = on("c")
+    lost = files_on("c")
     replace("c")
     assert main(["accept", "p.vol", "c"]) == 0
     assert [name for name in NAMES if f"{name} is rolled back" in caplog.text] == lost
     assert read_all() == {name: b"first" if name in lost else b"the second" for name in NAMES}
 
 
-def test_a_missed_chmod_takes_no_file_back_in_time(caplog: pytest.LogCaptureFixture) -> None:
-    with away("n1"), volgraph.open_sync("p.vol") as vol:
+def test_missed_chmod_is_not_logged_as_rollback(caplog: pytest.LogCaptureFixture) -> None:
+    with offline("n1"), volgraph.open_sync("p.vol") as vol:
         for name in NAMES:
             vol.chmod(name, 0o600)
     replace("c")
@@ -109,8 +109,8 @@ def test_a_missed_chmod_takes_no_file_back_in_time(caplog: pytest.LogCaptureFixt
     assert set(read_all().values()) == {b"first"}
 
 
-def test_nothing_goes_back_in_time_if_the_other_pool_has_missed_nothing(caplog: pytest.LogCaptureFixture) -> None:
-    with away("n1"):
+def test_disk_loss_causes_no_rollback_if_other_pool_is_current(caplog: pytest.LogCaptureFixture) -> None:
+    with offline("n1"):
         write_all(b"the second")
     assert main(["heal", "p.vol"]) == 0
     replace("c")
@@ -118,8 +118,8 @@ def test_nothing_goes_back_in_time_if_the_other_pool_has_missed_nothing(caplog: 
     assert "is rolled back" not in caplog.text
 
 
-def test_an_old_disk_that_is_put_back_overwrites_no_later_version() -> None:
-    with away("n1"):
+def test_returning_old_disk_overwrites_no_newer_version() -> None:
+    with offline("n1"):
         write_all(b"the second")
     replace("c")
     assert main(["accept", "p.vol", "c"]) == 0
@@ -127,11 +127,11 @@ def test_an_old_disk_that_is_put_back_overwrites_no_later_version() -> None:
     os.rename("c", "new-c")
     os.rename("old-c", "c")
     main(["accept", "p.vol", "c"])
-    assert {Path(disk + name).read_bytes() for disk in "ab" for name in on(disk)} == {b"the third and last"}
+    assert {Path(disk + name).read_bytes() for disk in "ab" for name in files_on(disk)} == {b"the third and last"}
     assert set(read_all().values()) <= {b"the third and last", errno.EIO}
 
 
-def test_all_names_of_a_lost_file_come_back_by_one_heal() -> None:
+def test_accept_succeeds_when_lost_files_have_hard_links() -> None:
     with volgraph.open_sync("p.vol") as vol:
         for name in NAMES:
             vol.link(name, f"{name}-too")
@@ -139,7 +139,7 @@ def test_all_names_of_a_lost_file_come_back_by_one_heal() -> None:
     assert main(["accept", "p.vol", "a"]) == 0
 
 
-def test_both_namespaces_are_built_anew_by_the_command_that_status_names(capsys: pytest.CaptureFixture[str]) -> None:
+def test_hinted_adopt_rebuilds_both_namespaces(capsys: pytest.CaptureFixture[str]) -> None:
     replace("n1")
     replace("n2")
     main(["status", "p.vol"])
@@ -149,9 +149,9 @@ def test_both_namespaces_are_built_anew_by_the_command_that_status_names(capsys:
     assert set(read_all().values()) == {b"first"}
 
 
-def test_no_name_is_removed_while_the_other_pool_cannot_be_asked() -> None:
+def test_discard_is_refused_while_other_pool_is_unavailable() -> None:
     replace("a")
     replace("n2")
     main(["accept", "p.vol", "a"])
     assert main(["lost", "--discard", "p.vol"]) == 1
-    assert on("n1") == NAMES
+    assert files_on("n1") == NAMES

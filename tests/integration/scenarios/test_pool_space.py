@@ -38,12 +38,12 @@ def nameless_on_a() -> int:
     return sum(not path.is_symlink() and path.stat().st_nlink == 1 for path in Path("a").glob(".glusterfs/??/??/*"))
 
 
-def test_a_file_system_counts_once() -> None:
+def test_pool_size_counts_shared_file_system_once() -> None:
     with volgraph.open_sync("p.vol") as vol:
         assert vol.statvfs("/").f_blocks == os.statvfs("a").f_blocks
 
 
-def test_the_space_of_moved_files_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_adopt_frees_space_of_files_moved_between_disks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recovery, "PAGE_HANDLES", 3)
     names = ["film", *(f"f{number}" for number in range(20))]
     for name in names:
@@ -60,7 +60,7 @@ def test_the_space_of_moved_files_is_freed(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can copy a gfid")
 @pytest.mark.parametrize("command", [["heal", "p.vol"], ["balance", "p.vol"], ["drain", "p.vol", "a"]], ids=min)
-def test_the_space_is_freed_although_the_moved_file_was_written_since(command: list[str]) -> None:
+def test_space_is_freed_although_moved_file_was_rewritten(command: list[str]) -> None:
     move("film")
     with volgraph.open_sync("p.vol") as vol:
         vol.write_bytes("/film", b"later")
@@ -69,7 +69,7 @@ def test_the_space_is_freed_although_the_moved_file_was_written_since(command: l
     assert Path("b/film").read_bytes() == b"later"
 
 
-def test_a_file_is_kept_if_its_copy_is_incomplete() -> None:
+def test_moved_file_handle_is_kept_if_copy_is_incomplete() -> None:
     before = os.stat("a/film")
     move("film")
     os.truncate("b/film", 10)
@@ -79,7 +79,7 @@ def test_a_file_is_kept_if_its_copy_is_incomplete() -> None:
     assert nameless_on_a() == 1
 
 
-def test_a_file_deleted_on_its_disk_is_kept_until_the_volume_removes_it() -> None:
+def test_handle_of_file_deleted_on_disk_stays_until_volume_unlink() -> None:
     os.unlink("a/film")
     assert main(["heal", "p.vol"]) == 1
     assert nameless_on_a() == 1
@@ -98,7 +98,7 @@ class CountingDisk(SickDisk):
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("checks", [False, True])
-async def test_an_idle_pool_makes_no_system_call_unless_it_checks_its_disks(checks: bool) -> None:
+async def test_idle_pool_makes_system_calls_only_for_health_checks(checks: bool) -> None:
     if checks:
         Path("p.vol").write_text(Path("p.vol").read_text().replace("option health-check-interval 0", ""))
     disk = CountingDisk()

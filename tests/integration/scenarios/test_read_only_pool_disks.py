@@ -25,8 +25,11 @@ from volgraph.translators.storage.posix.disk.diagnose import CHANGING_CALLS, CHA
 FILES = {f"/d/{number}": b"%d" % number * 3000 for number in range(6)}
 
 
-class ReadOnlyBelow(HangingDisk):
-    """`bad`: contents that cannot be read. `changes_left`: so many changes of the other disks, then each fails."""
+class ReadOnlyPoolDisk(HangingDisk):
+    """Fails changes to one disk with EROFS.
+
+    Files that start with `bad` are unreadable. The other disks accept `changes_left` changes, and then fail.
+    """
 
     refuses, bad, changes_left = True, b"", float("inf")
 
@@ -64,14 +67,14 @@ def filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextmanager
 def failing(disks: str = "ab", **how: Any) -> Iterator[Any]:
-    disk = ReadOnlyBelow("a")
+    disk = ReadOnlyPoolDisk("a")
     with volgraph.open_sync(pool(disks), seams=seams_with(disk)) as vol:
         vars(disk).update(how)
         yield vol
 
 
-def drained(vol: Any) -> dict[str, str]:
-    """What stays, and why."""
+def drain_a(vol: Any) -> dict[str, str]:
+    """Drain `a`. Return the reason for each file that was not moved."""
     return {each.path.decode(): each.why for each in vol._portal.call(admin_of(vol.graph).drain, "a").left}
 
 
@@ -79,14 +82,14 @@ def contents(vol: Any) -> dict[str, bytes]:
     return {f"/d/{name}": vol.read_bytes(f"/d/{name}") for name in vol.listdir("/d")}
 
 
-def assert_tidy_when_it_is_back(expected: dict[str, bytes]) -> None:
+def assert_clean_after_repair(expected: dict[str, bytes]) -> None:
     with volgraph.open_sync(pool()) as vol:
         assert contents(vol) == expected
         assert vol._portal.call(admin_of(vol.graph).check) == []
     assert os.listdir("a/d") == []
 
 
-def test_all_files_are_saved_with_their_names_and_attributes() -> None:
+def test_drain_rescues_files_with_links_and_attributes() -> None:
     with volgraph.open_sync(pool("a")) as vol:
         vol.link("/d/0", "/second")
         vol.symlink("d/1", "/link")
@@ -95,7 +98,7 @@ def test_all_files_are_saved_with_their_names_and_attributes() -> None:
     with failing() as vol:
         lines = [each.line for each in vol._portal.call(health_of, vol.graph).commands]
         assert "volgraph drain SPEC a" in lines
-        assert drained(vol) == {}
+        assert drain_a(vol) == {}
         assert "volgraph drain SPEC a" not in [each.line for each in vol._portal.call(health_of, vol.graph).commands]
     shutil.rmtree("a")
     with volgraph.open_sync(pool("b")) as vol:
@@ -114,39 +117,39 @@ class Transforming(Translator):
 
 
 @pytest.mark.parametrize(("between", "is_rescued"), [(Locks, True), (Transforming, False)])
-def test_a_rescue_bypasses_only_nodes_that_forward(between: type[Translator], is_rescued: bool) -> None:
+def test_rescue_bypasses_only_pass_through_translators(between: type[Translator], is_rescued: bool) -> None:
     disk, other, names = (Posix(f"disk-{name}", directory=os.path.abspath(name)) for name in "abn")
     spec = Unify("pool", [between("a", [disk]), Locks("b", [other])], namespace=names)
-    with volgraph.open_sync(spec, seams=seams_with(ReadOnlyBelow("a"))) as vol:
+    with volgraph.open_sync(spec, seams=seams_with(ReadOnlyPoolDisk("a"))) as vol:
         assert (("rescuable", "pool") in findings(vol.health())) == is_rescued
         if is_rescued:
-            assert drained(vol) == {}
+            assert drain_a(vol) == {}
         else:
             with pytest.raises(OSError) as caught:
-                drained(vol)
+                drain_a(vol)
             assert caught.value.errno == errno.ENOTCONN
     assert len(os.listdir("b/d")) == (len(FILES) if is_rescued else 0)
 
 
-def test_what_programs_do_before_and_after_it_stays_when_the_disk_is_back() -> None:
+def test_changes_around_rescue_survive_return_of_the_disk() -> None:
     expected = dict(FILES)
     with failing() as vol:
         vol.rename("/d/0", "/d/renamed")
         vol.unlink("/d/1")
         vol.chmod("/d/2", 0o600)
-        assert drained(vol) == {}
+        assert drain_a(vol) == {}
         vol.write_bytes("/d/renamed", b"later")
         vol.unlink("/d/3")
         vol.rename("/d/4", "/d/5")
     expected |= {"/d/renamed": b"later", "/d/5": FILES["/d/4"]}
-    assert_tidy_when_it_is_back({name: data for name, data in expected.items() if name[3:] not in "0134"})
+    assert_clean_after_repair({name: data for name, data in expected.items() if name[3:] not in "0134"})
     assert os.stat("b/d/2").st_mode & 0o777 == 0o600
 
 
-def test_what_would_be_lost_with_the_disk_is_named() -> None:
+def test_drain_lists_files_it_cannot_rescue() -> None:
     Path("a/d/by-hand").write_text("a stray")
     with failing(bad=FILES["/d/3"]) as vol:
-        left = drained(vol)
+        left = drain_a(vol)
         assert left.keys() == {"/d/3", "/d/by-hand"}
         assert "cannot read it" in left["/d/3"]
         assert ("drained", "pool") not in findings(vol._portal.call(health_of, vol.graph))
@@ -155,29 +158,29 @@ def test_what_would_be_lost_with_the_disk_is_named() -> None:
         assert contents(vol) == FILES
 
 
-def test_a_disk_that_fails_while_the_volume_is_open() -> None:
-    disk = ReadOnlyBelow("a")
+def test_drain_rescues_disk_that_turns_read_only_while_open() -> None:
+    disk = ReadOnlyPoolDisk("a")
     disk.refuses = False
     with volgraph.open_sync(pool(), seams=seams_with(disk)) as vol:
         assert contents(vol) == FILES
         disk.refuses = True
-        assert drained(vol) == {}
+        assert drain_a(vol) == {}
         assert contents(vol) == FILES
-    assert_tidy_when_it_is_back(FILES)
+    assert_clean_after_repair(FILES)
 
 
-def test_an_old_state_of_the_disk_is_not_read() -> None:
+def test_rescue_refuses_rolled_back_disk() -> None:
     os.system("cp -a a old")
     with volgraph.open_sync(pool()) as vol:
         vol.write_bytes("/d/0", b"later")
     os.rename("a", "right")
     os.rename("old", "a")
     with failing() as vol, pytest.raises(OSError, match="rolled back"):
-        drained(vol)
+        drain_a(vol)
     assert os.listdir("b/d") == []
 
 
-def test_below_a_mirror_the_other_copy_counts() -> None:
+def test_rescue_is_refused_for_pool_below_a_mirror() -> None:
     os.mkdir("other")
 
     def mirrored_pool() -> Afr:
@@ -186,15 +189,15 @@ def test_below_a_mirror_the_other_copy_counts() -> None:
     with volgraph.open_sync(mirrored_pool()) as vol:
         vol.heal(accept="other")
     with (
-        volgraph.open_sync(mirrored_pool(), seams=seams_with(ReadOnlyBelow("a"))) as vol,
+        volgraph.open_sync(mirrored_pool(), seams=seams_with(ReadOnlyPoolDisk("a"))) as vol,
         pytest.raises(OSError) as caught,
     ):
-        drained(vol)
+        drain_a(vol)
     assert caught.value.errno == errno.ENOTCONN
 
 
-@pytest.mark.parametrize("then", ["again", "it is back"])
-def test_a_drain_that_is_cut_off_at_any_change(then: str) -> None:
+@pytest.mark.parametrize("then", ["again", "repaired"])
+def test_rescue_interrupted_at_any_change_can_be_resumed(then: str) -> None:
     with volgraph.open_sync(pool()) as vol:
         for name in list(FILES)[1:]:
             vol.unlink(name)
@@ -202,21 +205,21 @@ def test_a_drain_that_is_cut_off_at_any_change(then: str) -> None:
     for changes in count():
         with failing(changes_left=changes) as vol:
             try:
-                is_done = not drained(vol)
+                is_done = not drain_a(vol)
             except OSError:
                 is_done = False
             vol.graph.seams.blocking.disk.changes_left = float("inf")
         with failing() if then == "again" else volgraph.open_sync(pool()) as vol:
-            assert drained(vol) == {}, changes
-        assert_tidy_when_it_is_back({"/d/0": FILES["/d/0"]})
+            assert drain_a(vol) == {}, changes
+        assert_clean_after_repair({"/d/0": FILES["/d/0"]})
         if is_done:
             break
         os.system("rm -r a b n && cp -a start/* .")
     assert changes > 20
 
 
-def test_the_first_refusal_takes_the_disk_down_and_a_half_done_rename_stops_no_drain() -> None:
-    disk = ReadOnlyBelow("a")
+def test_erofs_during_rename_takes_disk_down_and_drain_succeeds() -> None:
+    disk = ReadOnlyPoolDisk("a")
     disk.refuses = False
     with volgraph.open_sync(top := pool(), seams=seams_with(disk)) as vol:
         for name in ("/d/x", "/d/y"):
@@ -227,30 +230,30 @@ def test_the_first_refusal_takes_the_disk_down_and_a_half_done_rename_stops_no_d
         vol.rename(f"/d/{on_b}", "/d/0")  # the old file cannot be removed
         vol._portal.call(told, top.children[0], State.DOWN)
     with failing() as vol:
-        assert drained(vol) == {}
-    assert_tidy_when_it_is_back(FILES | {"/d/0": b"new"})
+        assert drain_a(vol) == {}
+    assert_clean_after_repair(FILES | {"/d/0": b"new"})
 
 
 @pytest.mark.parametrize("is_made", [True, False])
-def test_a_create_that_was_cut_off_stops_no_drain(is_made: bool) -> None:
+def test_interrupted_create_does_not_block_drain(is_made: bool) -> None:
     with volgraph.open_sync(top := pool()) as vol:
-        loc = Loc(parent=vol._portal.call(looked_up, top, b"d"), name=b"0")
-        gfid = vol._portal.call(looked_up, top, b"0", loc.parent)
+        loc = Loc(parent=vol._portal.call(gfid_of, top, b"d"), name=b"0")
+        gfid = vol._portal.call(gfid_of, top, b"0", loc.parent)
         vol._portal.call(write_intent, top.members, gfid, Intent.of(loc))
     if not is_made:
         os.unlink("a/d/0")
     with failing() as vol:
-        assert drained(vol) == {}
-    assert_tidy_when_it_is_back({name: data for name, data in FILES.items() if is_made or name != "/d/0"})
+        assert drain_a(vol) == {}
+    assert_clean_after_repair({name: data for name, data in FILES.items() if is_made or name != "/d/0"})
 
 
-async def looked_up(top: Unify, name: bytes, parent: Any = ROOT_GFID) -> Any:
+async def gfid_of(top: Unify, name: bytes, parent: Any = ROOT_GFID) -> Any:
     return (await top.lookup(Call(), Loc(parent=parent, name=name))).iatt.gfid
 
 
 def rescued_changed_and_lost() -> None:
     with failing() as vol:
-        assert drained(vol) == {}
+        assert drain_a(vol) == {}
         vol.write_bytes("/d/0", b"x" * 3000)
         vol.write_bytes("/d/1", b"later")
         vol.rename("/d/1", "/d/renamed")
@@ -258,7 +261,7 @@ def rescued_changed_and_lost() -> None:
     os.mkdir("b")
 
 
-def test_an_old_copy_is_not_read_until_a_heal_has_named_it() -> None:
+def test_outdated_rescued_file_is_unreadable_until_check_reports_it() -> None:
     rescued_changed_and_lost()
     with volgraph.open_sync(top := pool()) as vol:
         vol._portal.call(top.accept, "b")
@@ -272,21 +275,21 @@ def test_an_old_copy_is_not_read_until_a_heal_has_named_it() -> None:
         assert ("drained", "pool") not in findings(vol._portal.call(health_of, vol.graph))
 
 
-def test_a_second_drain_saves_what_has_not_changed() -> None:
+def test_second_drain_rescues_only_unchanged_files() -> None:
     rescued_changed_and_lost()
     os.mkdir("c")
     with failing("abc") as vol:
-        assert ["b, which is offline" in why for why in drained(vol).values()] == [True] * len(FILES)
+        assert ["b, which is offline" in why for why in drain_a(vol).values()] == [True] * len(FILES)
         vol._portal.call(vol.graph.top.accept, "b")
-        left = drained(vol)
+        left = drain_a(vol)
         assert left.keys() == {"/d/0", "/d/renamed"}
         assert all("old version" in why for why in left.values())
         assert vol.read_bytes("/d/2") == FILES["/d/2"]
 
 
-def test_an_edit_on_the_repaired_disk_stays() -> None:
+def test_check_reports_edits_on_repaired_disk() -> None:
     with failing() as vol:
-        assert drained(vol) == {}
+        assert drain_a(vol) == {}
         vol.unlink("/d/1")
     advance_file_clock()
     for name in ("a/d/0", "a/d/1"):
@@ -296,9 +299,9 @@ def test_an_edit_on_the_repaired_disk_stays() -> None:
     assert sorted((each.kind, each.path) for each in found) == [("double", b"/d/0"), ("stray", b"/d/1")]
 
 
-def test_a_file_that_was_saved_anew_on_the_disk_is_not_taken_for_its_backup() -> None:
+def test_drain_does_not_mistake_editor_backup_for_replaced_file() -> None:
     os.rename("a/d/0", "a/d/0~")
     Path("a/d/0").write_text("new")
     with failing() as vol:
-        assert "copy it from the disk to a safe place" in drained(vol)["/d/0"]
+        assert "copy it from the disk to a safe place" in drain_a(vol)["/d/0"]
     assert "0" not in os.listdir("b/d")

@@ -1,4 +1,4 @@
-"""Three disks: two copies of everything, three of the PDFs. What a person types, and what is on the disks then."""
+"""Replica counts by file pattern, through the commands: three disks, three replicas of PDFs and two of the rest."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from volgraph.translators.storage.memory import MemoryStore
 SPEC = """\
 volume a
   type storage/posix
-  option directory {folder}/a
+  option directory {directory}/a
 end-volume
 volume b
   type storage/posix
-  option directory {folder}/b
+  option directory {directory}/b
 end-volume
 volume c
   type storage/posix
-  option directory {folder}/c
+  option directory {directory}/c
 end-volume
 volume mirror
   type cluster/afr
@@ -35,22 +35,22 @@ end-volume
 
 
 class Disks:
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.spec = folder, folder / "photos.vol"
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.spec = directory, directory / "photos.vol"
         for name in "abc":
-            (folder / name).mkdir()
-        self.want("*.pdf:3,*:2")
+            (directory / name).mkdir()
+        self.set_patterns("*.pdf:3,*:2")
 
-    def want(self, copies: str) -> None:
-        self.spec.write_text(SPEC.format(folder=self.folder, copies=copies))
+    def set_patterns(self, copies: str) -> None:
+        self.spec.write_text(SPEC.format(directory=self.directory, copies=copies))
 
     def put(self, name: str, text: str) -> None:
-        (self.folder / "new").write_text(text)
-        assert main(["cp", str(self.folder / "new"), f"{self.spec}:/{name}"]) == 0
+        (self.directory / "new").write_text(text)
+        assert main(["cp", str(self.directory / "new"), f"{self.spec}:/{name}"]) == 0
 
     def holding(self, name: str) -> str:
-        """The disks that have the bytes. All of them have the name."""
-        return "".join(disk for disk in "abc" if (self.folder / disk / name).stat().st_size)
+        """Return the disks that hold the data. All of them have the directory entry."""
+        return "".join(disk for disk in "abc" if (self.directory / disk / name).stat().st_size)
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def disks(tmp_path: Path) -> Disks:
     return Disks(tmp_path)
 
 
-def test_the_pattern_says_how_many_disks_hold_a_file(disks: Disks) -> None:
+def test_pattern_sets_replica_count_of_each_file(disks: Disks) -> None:
     disks.put("film.mkv", "film")
     disks.put("tax.pdf", "tax")
     disks.put("letter.part", "letter")
@@ -67,11 +67,11 @@ def test_the_pattern_says_how_many_disks_hold_a_file(disks: Disks) -> None:
     assert [disks.holding(name) for name in ("film.mkv", "tax.pdf", "letter.pdf")] == ["ab", "abc", "abc"]
 
 
-def test_another_pattern_is_followed_by_the_next_heal(disks: Disks, capsys: pytest.CaptureFixture[str]) -> None:
+def test_heal_applies_changed_replica_patterns(disks: Disks, capsys: pytest.CaptureFixture[str]) -> None:
     disks.put("film.mkv", "film")
     disks.put("tax.pdf", "tax")
     assert main(["status", str(disks.spec)]) == 0
-    disks.want("*.mkv:1,*.pdf:2")
+    disks.set_patterns("*.mkv:1,*.pdf:2")
     assert main(["status", str(disks.spec)]) == 0
     assert f"volgraph heal {disks.spec}" in capsys.readouterr().out
     assert main(["heal", str(disks.spec)]) == 0
@@ -79,7 +79,7 @@ def test_another_pattern_is_followed_by_the_next_heal(disks: Disks, capsys: pyte
 
     assert [disks.holding(name) for name in ("film.mkv", "tax.pdf")] == ["a", "ab"]
     assert main(["status", str(disks.spec)]) == 0
-    disks.want("*:3")
+    disks.set_patterns("*:3")
     capsys.readouterr()
     assert main(["heal", str(disks.spec)]) == 0
     *files, counts = capsys.readouterr().out.splitlines()
@@ -88,49 +88,45 @@ def test_another_pattern_is_followed_by_the_next_heal(disks: Disks, capsys: pyte
     assert [disks.holding(name) for name in ("film.mkv", "tax.pdf")] == ["abc", "abc"]
 
 
-def test_a_copy_without_the_bytes_is_not_taken_for_an_empty_file(
-    disks: Disks, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_cp_from_arbiter_fails_instead_of_copying_empty_file(disks: Disks, capsys: pytest.CaptureFixture[str]) -> None:
     disks.put("film.mkv", "film")
 
-    assert main(["cp", "--copy", "c", f"{disks.spec}:/film.mkv", str(disks.folder / "out")]) == 1
+    assert main(["cp", "--copy", "c", f"{disks.spec}:/film.mkv", str(disks.directory / "out")]) == 1
     assert "c is an arbiter for this file: other replicas hold its contents" in capsys.readouterr().err
-    assert not (disks.folder / "out").exists()
-    assert main(["cp", "--copy", "b", f"{disks.spec}:/film.mkv", str(disks.folder / "out")]) == 0
-    assert (disks.folder / "out").read_text() == "film"
+    assert not (disks.directory / "out").exists()
+    assert main(["cp", "--copy", "b", f"{disks.spec}:/film.mkv", str(disks.directory / "out")]) == 0
+    assert (disks.directory / "out").read_text() == "film"
 
 
-def test_a_new_disk_is_not_accepted_if_a_file_would_go_back_in_time(
-    disks: Disks, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_accept_requires_anyway_if_file_would_be_rolled_back(disks: Disks, capsys: pytest.CaptureFixture[str]) -> None:
     disks.put("film.mkv", "old")
-    (disks.folder / "b").rename(disks.folder / "away")
+    (disks.directory / "b").rename(disks.directory / "away")
     disks.put("film.mkv", "newer")
-    (disks.folder / "away").rename(disks.folder / "b")
-    (disks.folder / "a").rename(disks.folder / "dead")
-    (disks.folder / "a").mkdir()
+    (disks.directory / "away").rename(disks.directory / "b")
+    (disks.directory / "a").rename(disks.directory / "dead")
+    (disks.directory / "a").mkdir()
     assert main(["accept", str(disks.spec), "a"]) == 1
     refusal = capsys.readouterr().err
     assert "/film.mkv would lack changes that only the former disk of a has" in refusal
     assert printed_commands(refusal) == [f"volgraph accept --anyway {disks.spec} a"]
     assert main(["accept", "--anyway", str(disks.spec), "a"]) == 0
-    assert (disks.folder / "a/film.mkv").read_text() == "old"
+    assert (disks.directory / "a/film.mkv").read_text() == "old"
 
 
-def test_a_new_disk_is_accepted_if_it_had_nothing_alone_but_files_of_one_copy(disks: Disks) -> None:
-    disks.want("*.iso:1,*:2")
+def test_losing_single_replica_files_does_not_block_accept(disks: Disks) -> None:
+    disks.set_patterns("*.iso:1,*:2")
     disks.put("film.mkv", "film")
     disks.put("linux.iso", "to be had again")
-    (disks.folder / "a").rename(disks.folder / "dead")
-    (disks.folder / "a").mkdir()
+    (disks.directory / "a").rename(disks.directory / "dead")
+    (disks.directory / "a").mkdir()
     main(["accept", str(disks.spec), "a"])
     assert disks.holding("film.mkv") == "ab"
 
 
-def test_a_file_of_which_only_stand_ins_are_here_is_out_of_reach_each_time(disks: Disks) -> None:
-    disks.want("*:1")
+def test_file_with_only_arbiters_online_keeps_raising_enotconn(disks: Disks) -> None:
+    disks.set_patterns("*:1")
     disks.put("linux.iso", "bytes")
-    (disks.folder / "a").rename(disks.folder / "away")
+    (disks.directory / "a").rename(disks.directory / "away")
     with volgraph.open_sync(disks.spec) as vol:
         for _ in range(3):
             with pytest.raises(OSError, match="is only on a,") as caught:
@@ -138,14 +134,14 @@ def test_a_file_of_which_only_stand_ins_are_here_is_out_of_reach_each_time(disks
             assert caught.value.errno == errno.ENOTCONN
 
 
-def test_a_pattern_with_a_folder_gets_a_warning(disks: Disks, capsys: pytest.CaptureFixture[str]) -> None:
-    disks.want("photos/*:3,*:2")
+def test_check_warns_about_pattern_with_directory(disks: Disks, capsys: pytest.CaptureFixture[str]) -> None:
+    disks.set_patterns("photos/*:3,*:2")
     assert main(["check", str(disks.spec)]) == 0
     assert "the pattern 'photos/*' matches no file" in "".join(capsys.readouterr())
 
 
 class SmallDisk:
-    """Three disks in memory. One has room for two of the four files."""
+    """Three memory bricks. One has space for only two of the four files."""
 
     FILE = b"x" * 400_000
 
@@ -167,7 +163,7 @@ class SmallDisk:
 
 
 @pytest.mark.anyio
-async def test_the_former_pattern_is_followed_again_after_a_disk_was_too_small_for_the_new_one() -> None:
+async def test_pattern_can_be_reverted_after_disk_fills_up() -> None:
     disks = SmallDisk("c")
     await disks.overfilled("*:2")
     async with volgraph.open(disks.stack("*:2")) as vol:
@@ -177,7 +173,7 @@ async def test_the_former_pattern_is_followed_again_after_a_disk_was_too_small_f
 
 
 @pytest.mark.anyio
-async def test_a_whole_copy_counts_though_a_full_disk_was_to_get_the_file_too() -> None:
+async def test_new_replica_serves_reads_although_another_disk_was_full() -> None:
     disks = SmallDisk("b")
     await disks.overfilled("*:1")
     async with volgraph.open(mirror := disks.stack("*:3")) as vol:

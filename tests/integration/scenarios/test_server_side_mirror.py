@@ -64,8 +64,8 @@ def pool(folder: Path, own: str, port: int, other: str, there: int) -> Served:
     return Served(folder, own, POOL.format(port="{port}", own=own, **volumes), port)
 
 
-async def met(server: Served) -> None:
-    """Return once the server's mirror is up: a new one is when the servers have found each other."""
+async def wait_for_mirror(server: Served) -> None:
+    """Wait until the server's mirror is up. A new mirror needs both servers to be connected."""
     with anyio.fail_after(HANG_SECONDS):
         while True:
             try:
@@ -77,18 +77,18 @@ async def met(server: Served) -> None:
             await anyio.sleep(0.05)
 
 
-async def test_the_servers_replicate_and_clients_ask_one_of_them(tmp_path: Path) -> None:
+async def test_servers_replicate_and_heal_without_client_involvement(tmp_path: Path) -> None:
     ports = free_port(), free_port()
     first, second = pool(tmp_path, "one", ports[0], "two", ports[1]), pool(tmp_path, "two", ports[1], "one", ports[0])
     with first, second:
-        await met(first)
+        await wait_for_mirror(first)
         async with volgraph.open(client("pool", first, "mirror")) as volume:
             await volume.write_bytes("/f", b"before")
             second.kill()
             await volume.write_bytes("/f", b"while the other server is away")
             await volume.write_bytes("/new", b"new")
             second.start()
-            # The servers heal by themselves, and tell no client.
+            # The servers heal in the background, without notifying clients.
             await until(lambda: not differences(contents(tmp_path / "one"), contents(tmp_path / "two")))
         async with volgraph.open(client("pool", second, "mirror")) as volume:
             assert await volume.read_bytes("/f") == b"while the other server is away"

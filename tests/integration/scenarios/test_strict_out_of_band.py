@@ -67,7 +67,7 @@ async def s(request):
 
 @pytest.mark.parametrize("command", MISTAKES)
 @pytest.mark.parametrize("stale", ["", "a", "c"], ids=["healthy", "on sink", "on source"])
-async def test_mistake_on_one_brick_is_undone(s, command, stale):
+async def test_heal_undoes_out_of_band_change_on_one_brick(s, command, stale):
     await s.cut(stale)
     for path in "/d/later", "/e/later":
         await s.vol.write_bytes(path, b"later")
@@ -151,7 +151,7 @@ async def test_new_file_removed_from_only_online_source_is_set_aside(s):
     assert s.set_aside("a") == [b"later"]
 
 
-async def test_lost_and_found_stays(s):
+async def test_heal_leaves_lost_and_found_alone(s):
     s.run("a", "mkdir lost+found; printf inode > lost+found/12")
     assert (await s.vol.heal(full=True)).clean
     assert s.tree("a") == TREE | {"lost+found/12": b"inode"}

@@ -39,17 +39,17 @@ def server_of(*exports: str) -> str:
 
 @attrs.define
 class Site:
-    folder: Path
+    directory: Path
     stack: ExitStack
     servers: dict[str, Served] = attrs.field(factory=dict)
 
     def serve(self, name: str, spec: str) -> Served:
-        self.servers[name] = served = self.stack.enter_context(Served(self.folder, name, spec))
-        (self.folder / f"{name}.vol").write_text(spec.replace("{port}", str(served.port)))
+        self.servers[name] = served = self.stack.enter_context(Served(self.directory, name, spec))
+        (self.directory / f"{name}.vol").write_text(spec.replace("{port}", str(served.port)))
         return served
 
     def leaf(self, name: str) -> Served:
-        (self.folder / name).mkdir()
+        (self.directory / name).mkdir()
         return self.serve(name, volume("brick", "storage/posix", directory=name) + server_of("brick"))
 
     def inner(self, name: str = "east", ping_timeout: int = 42) -> Served:
@@ -59,7 +59,7 @@ class Site:
 
     def run(self, *words: str, cwd: Path | None = None) -> tuple[int, str]:
         """Run a command. Return its exit status, and stdout followed by stderr."""
-        done = command(*words, cwd=cwd or self.folder)
+        done = command(*words, cwd=cwd or self.directory)
         return done.returncode, done.stdout + done.stderr
 
     def status_with(self, text: str) -> str:
@@ -68,11 +68,11 @@ class Site:
 
     def replace_a_leaf(self) -> None:
         """Start a tree with one directory in it, then give the leaf `one` an empty disk."""
-        (self.folder / "top.vol").write_text(remote("east", self.inner(), "east"))
+        (self.directory / "top.vol").write_text(remote("east", self.inner(), "east"))
         assert self.run("mkdir", "--wait", "60", "top.vol:/folder")[0] == 0
         self.servers["one"].stop()
-        shutil.rmtree(self.folder / "one")
-        (self.folder / "one").mkdir()
+        shutil.rmtree(self.directory / "one")
+        (self.directory / "one").mkdir()
         self.servers["one"].start()
         self.status_with("quarantined")
 
@@ -86,7 +86,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 @pytest.mark.anyio
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
-async def test_a_standby_takes_over_in_mid_write(site: Site, fault: str) -> None:
+async def test_standby_takes_over_in_mid_write(site: Site, fault: str) -> None:
     timeout = 4 if fault == "freeze" else 42  # the leaves keep the locks of a frozen server for this long
     first, second, west = site.inner("first", timeout), site.inner("second", timeout), site.leaf("west")
     hosts = f"127.0.0.1:{first.port},127.0.0.1:{second.port}"
@@ -102,13 +102,13 @@ async def test_a_standby_takes_over_in_mid_write(site: Site, fault: str) -> None
             while east.state is not volgraph.graph.State.UP or not (await vol.heal()).clean:  # noqa: ASYNC110
                 await anyio.sleep(0.2)
             assert vol.status().children[0].server == f"127.0.0.1:{standby.port}"
-    assert [(site.folder / leaf / "log").read_bytes() for leaf in LEAVES] == [b"before during after"] * 2
+    assert [(site.directory / leaf / "log").read_bytes() for leaf in LEAVES] == [b"before during after"] * 2
 
 
-def test_the_suggested_command_fills_a_new_leaf_beside_the_inner_server(site: Site) -> None:
+def test_hinted_accept_fills_new_leaf_while_inner_server_runs(site: Site) -> None:
     site.replace_a_leaf()
-    accept = f"volgraph accept {site.folder}/east.vol one"
-    hosts = {each.line: each.host for each in status_of_spec("top.vol", cwd=site.folder).commands}
+    accept = f"volgraph accept {site.directory}/east.vol one"
+    hosts = {each.line: each.host for each in status_of_spec("top.vol", cwd=site.directory).commands}
     assert (hosts[accept], hosts["volgraph heal top.vol"]) == ("127.0.0.1", "")
 
     status, output = site.run("accept", "top.vol", "one")
@@ -121,37 +121,37 @@ def test_the_suggested_command_fills_a_new_leaf_beside_the_inner_server(site: Si
     assert accept in output
 
     hint = f"run on {socket.gethostname()}: volgraph accept "
-    wait_until(lambda: hint in (site.folder / "east.log").read_text(), "the hint in the server's log")
-    log = (site.folder / "east.log").read_text()
+    wait_until(lambda: hint in (site.directory / "east.log").read_text(), "the hint in the server's log")
+    log = (site.directory / "east.log").read_text()
     assert "2 replicas allows split-brain" in log
     assert "quorum-count" not in log
 
-    status, output = site.run(*shlex.split(accept)[1:], cwd=site.folder / "two")
+    status, output = site.run(*shlex.split(accept)[1:], cwd=site.directory / "two")
     assert status == 0, output
-    assert (site.folder / "one/folder").is_dir()
+    assert (site.directory / "one/folder").is_dir()
     wait_until(lambda: site.run("heal", "top.vol")[0] == 0, "the running server to admit the leaf")
 
 
-def test_commands_use_the_export_of_a_spec_without_binding_its_port(site: Site) -> None:
+def test_commands_use_server_spec_without_binding_its_port(site: Site) -> None:
     for name in "abc":
-        (site.folder / name).mkdir()
+        (site.directory / name).mkdir()
     bricks = "".join(volume(name, "storage/posix", directory=name) for name in "abc")
     mirror = bricks + volume("mirror", "cluster/afr", "a b")
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
-        (site.folder / "part.vol").write_text(mirror + server_of("a", "mirror").replace("{port}", port))
-        (site.folder / "two.vol").write_text(mirror + server_of("c", "mirror").replace("{port}", port))
+        (site.directory / "part.vol").write_text(mirror + server_of("a", "mirror").replace("{port}", port))
+        (site.directory / "two.vol").write_text(mirror + server_of("c", "mirror").replace("{port}", port))
         assert site.run("mkdir", "part.vol:/first") == (0, "")
         assert site.run("status", "two.vol")[0] == 0
         assert site.run("heal", "two.vol")[0] == 0
-        assert command_process("keep", "--until-idle", "0.1", "part.vol", cwd=site.folder).returncode == 0
+        assert command_process("keep", "--until-idle", "0.1", "part.vol", cwd=site.directory).returncode == 0
         status, output = site.run("ls", "two.vol:/")
         assert status == 2
         assert "with --top: c, mirror" in output
 
     site.serve("part", mirror + server_of("a", "mirror"))
     assert site.run("mkdir", "part.vol:/second") == (0, "")
-    assert sorted(path.name for path in (site.folder / "b").glob("[a-z]*")) == ["first", "second"]
+    assert sorted(path.name for path in (site.directory / "b").glob("[a-z]*")) == ["first", "second"]
 
 
 def test_heal_fails_while_an_inner_server_is_offline(site: Site) -> None:
@@ -159,7 +159,7 @@ def test_heal_fails_while_an_inner_server_is_offline(site: Site) -> None:
         bricks = "".join(volume(name + side, "storage/memory") for side in "01")
         site.serve(name, bricks + volume(name, "cluster/afr", f"{name}0 {name}1") + server_of(name))
     clients = "".join(remote(name, site.servers[name], name) for name in ("east", "west"))
-    (site.folder / "top.vol").write_text(clients + volume("top", "cluster/afr", "east west"))
+    (site.directory / "top.vol").write_text(clients + volume("top", "cluster/afr", "east west"))
     assert site.run("heal", "top.vol")[0] == 0
     site.servers["west"].kill()
     status, output = site.run("heal", "top.vol")

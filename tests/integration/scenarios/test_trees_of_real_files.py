@@ -1,5 +1,4 @@
-"""A real tree in every shape of stack: a brick is lost, the tree changed, the brick comes back and is healed; and then
-the disks themselves are compared."""
+"""A real file tree on every stack shape: bricks miss changes, return and are healed, and the disks are compared."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -21,24 +20,24 @@ pytestmark = pytest.mark.anyio
 FILES = {"mirror": 300}
 SOME_FILES, FEW_FILES = 100, 60
 TREE = b"/tree/"
-LIKE_THE_COMMANDS = pytest.param(("asyncio", loop_options()), id="asyncio")
+CLI_BACKEND = pytest.param(("asyncio", loop_options()), id="asyncio")
 """With uvloop where it is installed, as the commands run."""
 
 
-def local(folder: Path, names: Iterable[str]) -> dict[str, Translator]:
+def local(directory: Path, names: Iterable[str]) -> dict[str, Translator]:
     """Bricks of this process."""
-    return {name: Posix(name, directory=str(folder / name)) for name in names}
+    return {name: Posix(name, directory=str(directory / name)) for name in names}
 
 
 class Expected:
-    """The tree beside the volume, to which the same happens."""
+    """A reference tree outside the volume, which gets the same changes."""
 
-    def __init__(self, folder: Path, files: int) -> None:
-        self.folder = folder
-        folder.mkdir()
-        make_tree(folder / "tree", files)
-        self.plan: Plan = plan(folder / "tree")
-        self.tree = folder / "tree"
+    def __init__(self, directory: Path, files: int) -> None:
+        self.directory = directory
+        directory.mkdir()
+        make_tree(directory / "tree", files)
+        self.plan: Plan = plan(directory / "tree")
+        self.tree = directory / "tree"
 
     async def fill(self, volume: volgraph.Volume) -> None:
         await volume.copy_in(self.tree, "/tree")
@@ -49,18 +48,20 @@ class Expected:
         await self.plan.carry_out(volume, TREE)
         await self.plan.carry_out(LocalFiles(self.tree), b"")
 
-    def wrong(self, shape: Shape, folder: Path) -> list[str]:
-        return shape.wrong(folder, contents(self.folder, is_brick=False))
+    def wrong(self, shape: Shape, directory: Path) -> list[str]:
+        return shape.wrong(directory, contents(self.directory, is_brick=False))
 
 
-def made(folder: Path, shape: Shape) -> None:
+def make_bricks(directory: Path, shape: Shape) -> None:
     for name in shape.bricks:
-        (folder / name).mkdir()
+        (directory / name).mkdir()
 
 
-async def at_rest(afrs: list[Afr]) -> None:
-    """Directories stay marked for a while, for changes to come. And a healer that looks at them sets marks in the afrs
-    below it, for a moment."""
+async def wait_until_idle(afrs: list[Afr]) -> None:
+    """Wait until all mirrors are idle.
+
+    Directories stay dirty for a while after a change, and a healer that examines them briefly dirties the afrs below.
+    """
     while True:
         for afr in reversed(afrs):
             await afr.crawler.rest()
@@ -69,16 +70,16 @@ async def at_rest(afrs: list[Afr]) -> None:
             return
 
 
-@pytest.mark.parametrize("anyio_backend", [LIKE_THE_COMMANDS])
+@pytest.mark.parametrize("anyio_backend", [CLI_BACKEND])
 @pytest.mark.parametrize("kind", SHAPES)
-async def test_a_served_brick_is_killed_and_its_tree_heals(kind: str, tmp_path: Path) -> None:
+async def test_file_tree_heals_after_brick_server_is_killed(kind: str, tmp_path: Path) -> None:
     shape, expected, lost = SHAPES[kind], Expected(tmp_path / "expected", FILES.get(kind, SOME_FILES)), "a"
-    made(tmp_path, shape)
+    make_bricks(tmp_path, shape)
     with Served.brick(tmp_path / lost) as server:
         bricks = local(tmp_path, shape.bricks) | {lost: client(lost, server)}
         async with volgraph.open(shape.build(bricks)) as volume:
             await expected.fill(volume)
-            await at_rest(volume.graph.find(Afr))
+            await wait_until_idle(volume.graph.find(Afr))
             assert expected.wrong(shape, tmp_path) == []
             server.kill()
             await until_state(volume, lost, State.DOWN)
@@ -110,18 +111,18 @@ LOST = [
 
 @pytest.mark.parametrize("anyio_backend", ["trio"])
 @pytest.mark.parametrize(("kind", "lost"), LOST)
-async def test_the_directories_of_some_bricks_are_away_for_a_while(kind: str, lost: str, tmp_path: Path) -> None:
-    """As a disk that was not mounted: the volume is opened without it."""
+async def test_file_tree_heals_after_brick_directories_return(kind: str, lost: str, tmp_path: Path) -> None:
+    """The volume is opened without them, as with unmounted disks."""
     shape, expected = SHAPES[kind], Expected(tmp_path / "expected", FEW_FILES)
-    made(tmp_path, shape)
+    make_bricks(tmp_path, shape)
     async with volgraph.open(shape.build(local(tmp_path, shape.bricks))) as volume:
         await expected.fill(volume)
     for name in lost:
-        (tmp_path / name).rename(tmp_path / f"{name}-away")
+        (tmp_path / name).rename(tmp_path / f"{name}-offline")
     async with volgraph.open(shape.build(local(tmp_path, shape.bricks))) as volume:
         await expected.change(volume)
     for name in lost:
-        (tmp_path / f"{name}-away").rename(tmp_path / name)
+        (tmp_path / f"{name}-offline").rename(tmp_path / name)
     assert expected.wrong(shape, tmp_path) != []
     async with volgraph.open(shape.build(local(tmp_path, shape.bricks))) as volume:
         report = await volume.heal()

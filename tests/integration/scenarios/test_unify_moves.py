@@ -1,4 +1,4 @@
-"""Programs write numbered records into open files while `volgraph drain` moves these from disk to disk."""
+"""Clients write numbered records to open files while `volgraph drain` moves them between disks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DISKS = ("a", "b", "c")
 MEMBERS = (*DISKS, "names")
 FILES = 3
 BRICKS = "".join(
-    f"volume {name}\n  type storage/posix\n  option directory {{folder}}/{name}\nend-volume\n" for name in MEMBERS
+    f"volume {name}\n  type storage/posix\n  option directory {{root}}/{name}\nend-volume\n" for name in MEMBERS
 )
 SERVER = BRICKS + "".join(
     (
@@ -37,12 +37,12 @@ def record(number: int) -> bytes:
 
 @pytest.fixture
 def anyio_backend() -> str:
-    """Each test starts programs: that takes long enough once."""
+    """Each test starts processes, so one backend is enough."""
     return "asyncio"
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def root(tmp_path: Path) -> Path:
     for name in MEMBERS:
         (tmp_path / name).mkdir()
     return tmp_path
@@ -62,8 +62,8 @@ class Writer:
                 await file.pwrite(record(self.written), 8 * self.written)
             await log.write(record(self.written))
             self.written += 1
-            looked_at = self.written * 7 // 11
-            assert await files[looked_at % FILES].pread(8, 8 * looked_at) == record(looked_at)
+            index = self.written * 7 // 11
+            assert await files[index % FILES].pread(8, 8 * index) == record(index)
         for file in (*files, log):
             await file.close()
 
@@ -75,8 +75,8 @@ class Writer:
 
 @pytest.mark.both_loops
 @pytest.mark.anyio
-async def test_two_clients_of_served_disks(folder: Path) -> None:
-    served = Served(folder, "bricks", SERVER.replace("{folder}", str(folder)))
+async def test_drain_by_another_client_loses_no_concurrent_write(root: Path) -> None:
+    served = Served(root, "bricks", SERVER.replace("{root}", str(root)))
     with served:
 
         def pool() -> Unify:
@@ -101,10 +101,10 @@ async def test_two_clients_of_served_disks(folder: Path) -> None:
 
 @pytest.mark.both_loops
 @pytest.mark.anyio
-async def test_a_program_that_uses_the_disks_through_another_one(folder: Path) -> None:
-    """`volgraph keep` has the disks. A program writes through its door, and `volgraph drain` is a question to it."""
-    spec = folder / "pool.vol"
-    spec.write_text(POOL.replace("{folder}", str(folder)))
+async def test_drain_through_keeper_loses_no_concurrent_write(root: Path) -> None:
+    """`volgraph keep` owns the disks. The writer and `volgraph drain` both use its control socket."""
+    spec = root / "pool.vol"
+    spec.write_text(POOL.replace("{root}", str(root)))
     volgraph_command = [sys.executable, "-m", "volgraph"]
     with subprocess.Popen([*volgraph_command, "keep", spec], stdout=subprocess.PIPE) as keeper:
         try:

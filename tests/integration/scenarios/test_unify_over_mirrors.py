@@ -1,5 +1,7 @@
-"""A home with photos on a mirror and the rest on a single disk: what cannot be taken back waits for the whole mirror,
-and a photo with a single copy is told of."""
+"""A pool with photos on a mirror and other files on a single disk.
+
+Irreversible operations need all replicas of the mirror, and under-replicated photos are reported.
+"""
 
 import os
 import shutil
@@ -43,17 +45,17 @@ def disks_with(name: str) -> set[str]:
     return {disk for disk in DISKS if disk != "names" and Path(disk, name).exists()}
 
 
-def only_the_older_copy_is_here() -> None:
+def leave_only_stale_replica_online() -> None:
     put(edited_jpg=b"old", removed_jpg=b"removed")
-    os.rename("red", "red.away")
+    os.rename("red", "red.offline")
     put(edited_jpg=b"edited", new_jpg=b"new")
     assert main(["rm", "home.vol:/removed.jpg"]) == 0
-    os.rename("blue", "blue.away")
-    os.rename("red.away", "red")
+    os.rename("blue", "blue.offline")
+    os.rename("red.offline", "red")
 
 
 @pytest.mark.parametrize("seen_by_mirror", [False, True])
-def test_a_photo_that_is_saved_anew_on_both_disks_is_the_photo(seen_by_mirror: bool) -> None:
+def test_pool_reads_file_replaced_on_both_mirror_bricks(seen_by_mirror: bool) -> None:
     put(one_jpg=b"old")
     advance_file_clock()
     for disk in ("red", "blue"):
@@ -66,7 +68,7 @@ def test_a_photo_that_is_saved_anew_on_both_disks_is_the_photo(seen_by_mirror: b
 
 
 @pytest.mark.parametrize("new", ["best.jpg", "trip/day/best.jpg"])
-def test_a_photo_that_is_renamed_on_one_disk_is_adopted_as_a_file_of_its_own(new: str) -> None:
+def test_file_renamed_on_one_brick_is_adopted_separately(new: str) -> None:
     with volgraph.open_sync("home.vol") as vol:
         vol.makedirs("/trip/day")
         vol.write_bytes("/trip/one.jpg", b"precious")
@@ -78,32 +80,32 @@ def test_a_photo_that_is_renamed_on_one_disk_is_adopted_as_a_file_of_its_own(new
         assert {vol.read_bytes(path) for path in others} == {b"precious"}
 
 
-def test_the_adoption_of_two_different_files_of_one_name_tells_the_conflict(run: Run) -> None:
+def test_adopt_reports_conflict_between_mirror_bricks(run: Run) -> None:
     Path("red/one.jpg").write_bytes(b"red")
     Path("blue/one.jpg").write_bytes(b"of the blue disk")
 
-    status, told = run("adopt", "home.vol")
+    status, output = run("adopt", "home.vol")
 
     assert status == 1
-    assert "1 in conflict" in told
-    assert "resolve home.vol:/one.jpg source=blue" in told
+    assert "1 in conflict" in output
+    assert "resolve home.vol:/one.jpg source=blue" in output
 
 
-# --- a mirror that lacks a copy --------------------------------------------------------------------------------------
+# --- a degraded mirror ---
 
 
 @pytest.mark.parametrize(
     "command", ["drain home.vol twice", "balance --fewer-copies home.vol", "lost --discard home.vol", "adopt home.vol"]
 )
-def test_nothing_is_decided_by_a_mirror_whose_newer_disk_may_be_away(run: Run, command: str) -> None:
-    only_the_older_copy_is_here()
+def test_destructive_commands_refuse_possibly_stale_mirror(run: Run, command: str) -> None:
+    leave_only_stale_replica_online()
     write_spec("*.jpg:black")
 
-    status, told = run(*command.split())
+    status, output = run(*command.split())
     assert status == 1
-    assert "twice is running without blue, which may have newer files" in told
+    assert "twice is running without blue, which may have newer files" in output
 
-    os.rename("blue.away", "blue")
+    os.rename("blue.offline", "blue")
     assert run("heal", "home.vol")[0] == 0
     with volgraph.open_sync("home.vol") as vol:
         assert {name: vol.read_bytes(f"/{name}") for name in vol.listdir("/")} == {
@@ -112,39 +114,39 @@ def test_nothing_is_decided_by_a_mirror_whose_newer_disk_may_be_away(run: Run, c
         }
 
 
-def test_a_file_is_not_called_lost_while_the_copy_is_away_that_may_have_it(run: Run) -> None:
-    only_the_older_copy_is_here()
-    told = run("heal", "home.vol")[1]
-    assert "stray        /removed.jpg" in told, "the heal has looked at the files"
-    assert "--discard" not in told
+def test_heal_suggests_no_discard_while_a_replica_is_offline(run: Run) -> None:
+    leave_only_stale_replica_online()
+    output = run("heal", "home.vol")[1]
+    assert "stray        /removed.jpg" in output, "the heal has looked at the files"
+    assert "--discard" not in output
 
 
-def test_a_heal_does_not_go_by_names_whose_newer_copy_may_be_away(run: Run) -> None:
+def test_heal_skips_pool_check_with_possibly_stale_namespace(run: Run) -> None:
     bricks = "".join(volume(name, "storage/posix", {"directory": name}) for name in ("red", "blue", "black"))
     top = volume("home", "cluster/unify", {"namespace": "names"}, "black")
     Path("home.vol").write_text(bricks + volume("names", "cluster/afr", {}, "red", "blue") + top)
     put(moved_txt=b"moved")
     put(edited_jpg=b"old", removed_jpg=b"removed")
-    os.rename("red", "red.away")
+    os.rename("red", "red.offline")
     put(edited_jpg=b"edited", new_jpg=b"new")
     assert run("mv", "home.vol:/moved.txt", "home.vol:/here.txt")[0] == run("rm", "home.vol:/removed.jpg")[0] == 0
-    os.rename("blue", "blue.away")
-    os.rename("red.away", "red")
+    os.rename("blue", "blue.offline")
+    os.rename("red.offline", "red")
 
-    status, told = run("heal", "home.vol")
+    status, output = run("heal", "home.vol")
     assert status == 1
-    assert "not checked: names is running without blue" in told
-    assert "forget home.vol blue" in told
-    assert "SPEC" not in told + run("heal", "--format", "json", "home.vol")[1]
-    assert "volgraph adopt" not in told
-    assert "--discard" not in told
+    assert "not checked: names is running without blue" in output
+    assert "forget home.vol blue" in output
+    assert "SPEC" not in output + run("heal", "--format", "json", "home.vol")[1]
+    assert "volgraph adopt" not in output
+    assert "--discard" not in output
     assert disks_with("here.txt") == {"black"}
 
-    os.rename("blue.away", "blue")
+    os.rename("blue.offline", "blue")
     assert run("heal", "home.vol")[0] == 0, "and no conflict is left"
 
 
-def test_a_mirror_is_drained_once_its_dead_disk_is_forgotten(run: Run) -> None:
+def test_mirror_is_drained_once_its_dead_disk_is_forgotten(run: Run) -> None:
     put(a_jpg=b"a")
     shutil.rmtree("blue")
     write_spec("*.jpg:black")
@@ -155,8 +157,8 @@ def test_a_mirror_is_drained_once_its_dead_disk_is_forgotten(run: Run) -> None:
 
 
 @pytest.mark.parametrize("command", ["drain home.vol twice", "balance --fewer-copies home.vol"])
-def test_a_file_whose_copies_differ_unseen_stays_on_its_mirror(run: Run, command: str) -> None:
-    end = b"." * (64 << 10)  # the first lookup compares so much
+def test_file_with_undetected_conflict_is_not_migrated_off_mirror(run: Run, command: str) -> None:
+    end = b"." * (64 << 10)  # the length that the first lookup compares
 
     def put(disk: str, data: bytes) -> None:
         Path(disk, "letter.txt").write_bytes(end + data + end)
@@ -167,18 +169,18 @@ def test_a_file_whose_copies_differ_unseen_stays_on_its_mirror(run: Run, command
     assert run("adopt", "home.vol")[0] == 0
     put("red", b"G#OD")  # bit rot
 
-    status, told = run(*command.split())
+    status, output = run(*command.split())
     assert status == 1
-    assert "/letter.txt  (its replicas in twice conflict" in told
+    assert "/letter.txt  (its replicas in twice conflict" in output
     assert Path("blue/letter.txt").read_bytes() == end + b"GOOD" + end
     assert "source=blue" in run("heal", "home.vol")[1]
 
 
-# --- a file that gets its name last ----------------------------------------------------------------------------------
+# --- files written under a temporary name ---
 
 
 @pytest.mark.parametrize("first", [".a.jpg.Xy12zQ", "a.jpg.part", "a.jpg.crdownload"])
-def test_a_photo_that_is_written_under_a_name_that_tells_has_two_copies(run: Run, first: str) -> None:
+def test_recognized_temporary_name_is_placed_like_final_name(run: Run, first: str) -> None:
     with volgraph.open_sync("home.vol") as vol:
         vol.write_bytes(f"/{first}", b"a")
         vol.rename(f"/{first}", "/a.jpg")
@@ -187,7 +189,7 @@ def test_a_photo_that_is_written_under_a_name_that_tells_has_two_copies(run: Run
 
 
 @pytest.mark.parametrize("name", ["a.jpg", "long " * 20 + ".jpg"])
-def test_a_photo_of_a_transaction_has_two_copies(tmp_path: Path, name: str) -> None:
+def test_fsspec_transaction_places_file_by_final_name(tmp_path: Path, name: str) -> None:
     files = fsspec.filesystem("volgraph", spec=f"{tmp_path}/home.vol", skip_instance_cache=True)
     try:
         with files.transaction, files.open(f"/{name}", "wb") as file:
@@ -198,7 +200,7 @@ def test_a_photo_of_a_transaction_has_two_copies(tmp_path: Path, name: str) -> N
 
 
 @pytest.mark.parametrize("how", ["rename", "link"])
-def test_a_photo_that_was_written_under_any_other_name_is_told_of(
+def test_file_renamed_into_pattern_is_reported_until_balanced(
     run: Run, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with volgraph.open_sync("home.vol") as vol:
@@ -217,7 +219,7 @@ def test_a_photo_that_was_written_under_any_other_name_is_told_of(
     assert run("status", "--check", "home.vol")[0] == 0
 
 
-def test_a_heal_counts_the_files_of_a_new_pattern_and_sees_when_they_are_gone(run: Run) -> None:
+def test_heal_counts_under_replicated_files_after_pattern_change(run: Run) -> None:
     put(a_png=b"a", b_png=b"b", c_txt=b"c")
     write_spec("*.png:twice")
     assert "2 files have fewer replicas" in run("heal", "home.vol")[1]
@@ -232,7 +234,7 @@ def test_a_heal_counts_the_files_of_a_new_pattern_and_sees_when_they_are_gone(ru
 
 
 @pytest.mark.parametrize("copies", [("black", "white"), ("white", "black")])
-def test_a_single_disk_gets_a_twin(run: Run, copies: tuple[str, str]) -> None:
+def test_single_pool_disk_can_become_a_mirror(run: Run, copies: tuple[str, str]) -> None:
     put(a_txt=b"a")
     write_spec(single="second", more=volume("second", "cluster/afr", {}, *copies))
     assert "accept home.vol white" in run("status", "home.vol")[1]
@@ -241,12 +243,12 @@ def test_a_single_disk_gets_a_twin(run: Run, copies: tuple[str, str]) -> None:
     assert run("forget", "home.vol", "black")[0] == 1
 
     assert run("status", "--check", "home.vol")[0] == 0
-    os.rename("black", "black.away")
+    os.rename("black", "black.offline")
     with volgraph.open_sync("home.vol") as vol:
         assert (vol.read_bytes("/a.txt"), vol.read_bytes("/b.txt")) == (b"a", b"b")
 
 
-def test_the_files_are_named_that_go_back_in_time_with_a_restored_disk(run: Run) -> None:
+def test_accept_lists_files_rolled_back_by_restored_disk(run: Run) -> None:
     put(a_txt=b"old", b_txt=b"same")
     os.system("cp -a black backup")
     put(a_txt=b"newer and longer")
@@ -259,16 +261,16 @@ def test_the_files_are_named_that_go_back_in_time_with_a_restored_disk(run: Run)
 
 
 @pytest.mark.parametrize("words", [("heal",), ("lost",)])
-def test_a_heal_beside_a_program_tells_of_a_disk_that_is_away(run: Run, words: tuple[str, ...], tmp_path: Path) -> None:
+def test_heal_through_owner_reports_offline_disk(run: Run, words: tuple[str, ...], tmp_path: Path) -> None:
     put(a_txt=b"a")
-    os.rename("black", "black.away")
+    os.rename("black", "black.offline")
     with program(f"{tmp_path}/home.vol"):
-        status, told = run(*words, "home.vol")
+        status, output = run(*words, "home.vol")
     assert status == 1
-    assert "black is offline" in told
+    assert "black is offline" in output
 
 
-def test_an_empty_mount_point_in_place_of_a_forgotten_disk_holds_nothing_up(run: Run) -> None:
+def test_forgotten_blank_replica_does_not_block_discard(run: Run) -> None:
     put(a_jpg=b"a")
     shutil.rmtree("blue")
     os.mkdir("blue")
@@ -277,21 +279,21 @@ def test_an_empty_mount_point_in_place_of_a_forgotten_disk_holds_nothing_up(run:
     assert "0 discarded" in run("lost", "--discard", "home.vol")[1]
 
 
-def test_one_disk_does_not_stand_for_its_mirror_until_a_person_says_so(run: Run) -> None:
-    only_the_older_copy_is_here()
+def test_replacing_mirror_with_one_replica_requires_accept(run: Run) -> None:
+    leave_only_stale_replica_online()
     spec = Path("home.vol").read_text()
     Path("home.vol").write_text(spec.replace("subvolumes twice", "subvolumes red").replace(":twice", ":red"))
 
     assert run("cat", "home.vol:/edited.jpg")[0] == 1
     assert "only one replica of the mirror twice" in run("status", "home.vol")[1]
     assert run("lost", "--discard", "home.vol")[0] == 1
-    told = run("accept", "home.vol", "red")[1]
-    assert "older        /edited.jpg" in told
-    assert "lost         /new.jpg" in told
+    output = run("accept", "home.vol", "red")[1]
+    assert "older        /edited.jpg" in output
+    assert "lost         /new.jpg" in output
     assert run("cat", "home.vol:/edited.jpg") == (0, "old")
 
 
-def test_a_heal_names_the_files_of_a_restored_mirror_and_none_whose_time_was_set(run: Run) -> None:
+def test_heal_reports_rolled_back_files_but_not_backdated_ones(run: Run) -> None:
     put(a_jpg=b"old", b_jpg=b"b")
     with volgraph.open_sync("home.vol") as vol:
         vol.utime("/b.jpg", (10**9, 10**9))
@@ -299,25 +301,25 @@ def test_a_heal_names_the_files_of_a_restored_mirror_and_none_whose_time_was_set
     put(a_jpg=b"newer")
     os.system("rm -r red blue; mv red.old red; mv blue.old blue")
 
-    told = run("heal", "home.vol")[1]
-    assert "older        /a.jpg" in told
-    assert "b.jpg" not in told
+    output = run("heal", "home.vol")[1]
+    assert "older        /a.jpg" in output
+    assert "b.jpg" not in output
 
 
-def test_a_file_that_becomes_a_photo_while_its_disk_is_away_is_told_of(run: Run) -> None:
+def test_rename_into_pattern_during_outage_suggests_balance(run: Run) -> None:
     put(a_txt=b"a")
-    os.rename("black", "black.away")
+    os.rename("black", "black.offline")
     assert run("mv", "home.vol:/a.txt", "home.vol:/a.jpg")[0] == 0
-    os.rename("black.away", "black")
+    os.rename("black.offline", "black")
     assert "volgraph balance home.vol" in run("status", "home.vol")[1]
 
 
-def test_a_twin_that_was_first_used_without_the_disk_is_put_right_by_the_commands_that_are_told(run: Run) -> None:
+def test_hinted_accept_repairs_mirror_initialized_without_its_disk(run: Run) -> None:
     put(a_txt=b"a")
     write_spec(single="second", more=volume("second", "cluster/afr", {}, "black", "white"))
-    os.system("mv black black.away; mkdir black")
+    os.system("mv black black.offline; mkdir black")
     run("heal", "--info", "home.vol")
-    os.system("rm -r black; mv black.away black")
+    os.system("rm -r black; mv black.offline black")
 
     assert "accept home.vol black" in run("status", "home.vol")[1]
     assert run("accept", "home.vol", "black")[0] == 0
@@ -328,7 +330,7 @@ def test_a_twin_that_was_first_used_without_the_disk_is_put_right_by_the_command
 @pytest.mark.parametrize(
     ("rule", "winner"), [("largest", "first and larger"), ("newest", "second"), ("source=red", "first and larger")]
 )
-def test_a_mirrored_namespace_follows_the_resolution_of_a_conflict(run: Run, rule: str, winner: str) -> None:
+def test_mirrored_namespace_follows_resolution_of_conflict(run: Run, rule: str, winner: str) -> None:
     spec = "".join(volume(name, "storage/posix", {"directory": name}) for name in DISKS[:4])
     spec += volume("data", "cluster/afr", {}, "red", "blue") + volume("tree", "cluster/afr", {}, "black", "white")
     Path("home.vol").write_text(spec + volume("home", "cluster/unify", {"namespace": "tree"}, "data"))
@@ -336,11 +338,11 @@ def test_a_mirrored_namespace_follows_the_resolution_of_a_conflict(run: Run, rul
     versions = {"first and larger": ("blue", "white"), "second": ("red", "black")}
     for text, offline in versions.items():
         for disk in offline:
-            os.rename(disk, f"{disk}.away")
+            os.rename(disk, f"{disk}.offline")
         advance_file_clock()
         put(file=text.encode())
         for disk in offline:
-            os.rename(f"{disk}.away", disk)
+            os.rename(f"{disk}.offline", disk)
     assert run("heal", "home.vol")[0] == 1
 
     status, output = run("resolve", "home.vol:/file", rule)

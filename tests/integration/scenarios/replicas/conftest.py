@@ -1,4 +1,4 @@
-"""The disks that a mirror has its copies on."""
+"""Brick directories for the replicas of a mirror."""
 
 from pathlib import Path
 

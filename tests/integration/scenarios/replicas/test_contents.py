@@ -1,4 +1,4 @@
-"""Files whose copies hold different bytes."""
+"""Files whose replicas have different contents."""
 
 import os
 import shutil
@@ -26,7 +26,7 @@ from volgraph.translators import Afr
 
 
 @pytest.mark.parametrize("save", SAVING)
-def test_an_edit_on_one_copy_is_a_conflict_that_a_person_decides(a: Path, b: Path, save: Save) -> None:
+def test_edit_on_one_brick_is_a_conflict_until_resolved(a: Path, b: Path, save: Save) -> None:
     synced(a, b, x=b"old")
     save(b / "x", b"edited")
     with open_disk_mirror(a, b) as vol:
@@ -35,8 +35,8 @@ def test_an_edit_on_one_copy_is_a_conflict_that_a_person_decides(a: Path, b: Pat
     assert healed(a, b, resolve="source=b") == {"x": b"edited", "x.conflict-a": b"old"}
 
 
-def test_the_version_beside_ends_as_the_file_does(a: Path, b: Path) -> None:
-    """Programs that show photos go by that."""
+def test_conflict_copy_keeps_the_file_extension(a: Path, b: Path) -> None:
+    """Photo viewers rely on the extension."""
     names = ("IMG.1.jpg", ".profile", "2025.12")
     synced(a, b, **dict.fromkeys(names, b"old"))
     for name in names:
@@ -54,8 +54,8 @@ def test_the_version_beside_ends_as_the_file_does(a: Path, b: Path) -> None:
     }
 
 
-@pytest.mark.parametrize("right", "ab")
-def test_different_edits_on_both_copies_are_a_conflict(a: Path, b: Path, right: str) -> None:
+@pytest.mark.parametrize("winner", "ab")
+def test_different_edits_on_both_bricks_conflict(a: Path, b: Path, winner: str) -> None:
     synced(a, b, x=b"old")
     (a / "x").write_bytes(b"edited on a")
     (b / "x").write_bytes(b"other edit on b")
@@ -63,14 +63,14 @@ def test_different_edits_on_both_copies_are_a_conflict(a: Path, b: Path, right: 
         assert conflicts(heal(vol, full=True)) == ["/x"]
         refused(vol, "/x")
     versions = {"a": b"edited on a", "b": b"other edit on b"}
-    assert healed(a, b, resolve=f"source={right}") == {
-        "x": versions.pop(right),
+    assert healed(a, b, resolve=f"source={winner}") == {
+        "x": versions.pop(winner),
         **{f"x.conflict-{loser}": data for loser, data in versions.items()},
     }
 
 
 @pytest.mark.parametrize("save", SAVING)
-def test_the_same_edit_on_both_copies_is_one_version_with_the_older_time(a: Path, b: Path, save: Save) -> None:
+def test_identical_edits_merge_with_the_older_mtime(a: Path, b: Path, save: Save) -> None:
     synced(a, b, x=b"old")
     for disk, time in ((a, 2_000), (b, 1_000)):
         save(disk / "x", b"edited")
@@ -82,7 +82,7 @@ def test_the_same_edit_on_both_copies_is_one_version_with_the_older_time(a: Path
 
 
 @pytest.mark.parametrize("save", SAVING)
-def test_a_write_does_not_mix_two_versions_that_nobody_has_noticed(a: Path, b: Path, save: Save) -> None:
+def test_write_leaves_undetected_divergent_versions_unchanged(a: Path, b: Path, save: Save) -> None:
     synced(a, b, x=b"old")
     save(b / "x", b"edited")
     with open_disk_mirror(a, b) as vol, suppress(OSError), vol.open("/x", "r+b") as file:
@@ -91,7 +91,7 @@ def test_a_write_does_not_mix_two_versions_that_nobody_has_noticed(a: Path, b: P
 
 
 @pytest.mark.parametrize("save", SAVING)
-def test_removing_one_version_does_not_remove_another_that_nobody_has_noticed(a: Path, b: Path, save: Save) -> None:
+def test_unlink_keeps_undetected_divergent_versions(a: Path, b: Path, save: Save) -> None:
     synced(a, b, x=b"old")
     save(b / "x", b"edited")
     with open_disk_mirror(a, b) as vol, suppress(OSError):
@@ -100,7 +100,7 @@ def test_removing_one_version_does_not_remove_another_that_nobody_has_noticed(a:
 
 
 @pytest.mark.parametrize("save", SAVING)
-def test_replacing_one_version_does_not_remove_another_that_nobody_has_noticed(a: Path, b: Path, save: Save) -> None:
+def test_rename_over_file_keeps_undetected_divergent_versions(a: Path, b: Path, save: Save) -> None:
     synced(a, b, x=b"old", y=b"new")
     save(b / "x", b"edited")
     with open_disk_mirror(a, b) as vol, suppress(OSError):
@@ -108,7 +108,7 @@ def test_replacing_one_version_does_not_remove_another_that_nobody_has_noticed(a
     assert (files(a), files(b)) == ({"x": b"old", "y": b"new"}, {"x": b"edited", "y": b"new"})
 
 
-def test_what_was_written_while_a_copy_was_away_goes_there_too(a: Path, b: Path) -> None:
+def test_heal_replicates_write_missed_during_outage(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     with away(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
@@ -118,9 +118,7 @@ def test_what_was_written_while_a_copy_was_away_goes_there_too(a: Path, b: Path)
 
 
 @pytest.mark.parametrize("save", SAVING)
-def test_an_edit_of_a_file_that_was_written_while_its_copy_was_away_is_kept_beside(
-    a: Path, b: Path, save: Save
-) -> None:
+def test_edit_on_stale_brick_becomes_conflict_copy(a: Path, b: Path, save: Save) -> None:
     synced(a, b, x=b"old")
     with away(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
@@ -131,7 +129,7 @@ def test_an_edit_of_a_file_that_was_written_while_its_copy_was_away_is_kept_besi
 
 
 @pytest.mark.parametrize("edited", [False, True])
-def test_a_copy_that_was_away_and_is_written_again_before_a_heal(a: Path, b: Path, edited: bool) -> None:
+def test_write_before_heal_skips_stale_replica_only_if_edited(a: Path, b: Path, edited: bool) -> None:
     synced(a, b, x=b"old")
     with away(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
@@ -143,7 +141,7 @@ def test_a_copy_that_was_away_and_is_written_again_before_a_heal(a: Path, b: Pat
     assert healed(a, b) == {"x": b"#ew"} | ({"x.conflict-b": b"edited"} if edited else {})
 
 
-def test_new_times_of_a_copy_that_was_away_are_no_edit(a: Path, b: Path) -> None:
+def test_utime_on_stale_replica_causes_no_conflict(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     with away(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
@@ -152,19 +150,19 @@ def test_new_times_of_a_copy_that_was_away_are_no_edit(a: Path, b: Path) -> None
     assert healed(a, b) == {"x": b"new"}
 
 
-@pytest.mark.parametrize("goes", ["removed", "replaced"])
-def test_what_somebody_edited_on_a_copy_that_was_away_outlives_the_file(a: Path, b: Path, goes: str) -> None:
+@pytest.mark.parametrize("change", ["removed", "replaced"])
+def test_edit_on_stale_brick_survives_unlink_or_replace(a: Path, b: Path, change: str) -> None:
     synced(a, b, x=b"old", y=b"another")
     with away(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
     (b / "x").write_bytes(b"edited")
     with open_disk_mirror(a, b) as vol:
-        vol.unlink("/x") if goes == "removed" else vol.rename("/y", "/x")
-    left = {"y": b"another"} if goes == "removed" else {"x": b"another"}
+        vol.unlink("/x") if change == "removed" else vol.rename("/y", "/x")
+    left = {"y": b"another"} if change == "removed" else {"x": b"another"}
     assert healed(a, b) == {"x.conflict-b": b"edited", **left}
 
 
-def test_a_new_file_in_the_place_of_a_version_in_conflict_is_kept_too(a: Path, b: Path) -> None:
+def test_replacement_of_conflicted_version_becomes_conflict_copy(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     in_place(a / "x", b"edited")
     with open_disk_mirror(a, b) as vol:
@@ -173,7 +171,7 @@ def test_a_new_file_in_the_place_of_a_version_in_conflict_is_kept_too(a: Path, b
     assert healed(a, b, full=True) == {"x": b"old", "x.conflict-a": b"edited once more"}
 
 
-def test_what_was_decided_is_owed_to_a_copy_that_was_away(a: Path, b: Path, c: Path) -> None:
+def test_conflict_resolution_reaches_replica_that_was_offline(a: Path, b: Path, c: Path) -> None:
     synced(a, b, c, x=b"old")
     in_place(b / "x", b"new")
     with away(c), open_disk_mirror(a, b, c) as vol:
@@ -184,7 +182,7 @@ def test_what_was_decided_is_owed_to_a_copy_that_was_away(a: Path, b: Path, c: P
     assert healed(a, b, c) == {"x": b"new", "x.conflict-a": b"old"}
 
 
-def test_who_was_away_once_and_is_newer_is_decided_in_one_go(a: Path, b: Path) -> None:
+def test_newest_rule_resolves_split_brain_in_one_heal(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     for disk, data, time in ((b, b"older", 1_000), (a, b"newer", 2_000)):
         with away(disk), open_disk_mirror(a, b) as vol:
@@ -193,7 +191,7 @@ def test_who_was_away_once_and_is_newer_is_decided_in_one_go(a: Path, b: Path) -
     assert healed(a, b, resolve="newest") == {"x": b"newer", "x.conflict-a": b"older"}
 
 
-def test_a_file_is_edited_on_a_disk_after_it_was_restored(a: Path, b: Path) -> None:
+def test_edit_on_restored_disk_becomes_conflict_copy(a: Path, b: Path) -> None:
     synced(a, b, x=b"old", y=b"old")
     backup = b.with_suffix(".saved")
     subprocess.run(["cp", "-a", b, backup], check=True)
@@ -208,7 +206,7 @@ def test_a_file_is_edited_on_a_disk_after_it_was_restored(a: Path, b: Path) -> N
     assert healed(a, b) == {"x": b"old", "x.conflict-b": b"edited", "y": b"new"}
 
 
-def test_a_copy_that_was_forgotten_and_is_back_is_the_one_to_be_filled(a: Path, b: Path) -> None:
+def test_returning_forgotten_replica_is_the_heal_sink(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     with away(b):
         with open_disk_mirror(a, b) as vol:
@@ -222,7 +220,7 @@ def test_a_copy_that_was_forgotten_and_is_back_is_the_one_to_be_filled(a: Path, 
     assert healed(a, b)["x"] == b"new"
 
 
-def test_a_copy_that_knows_better_decides_a_conflict_and_the_edit_is_kept(a: Path, b: Path, c: Path) -> None:
+def test_returning_third_replica_settles_conflict_and_edit_is_saved(a: Path, b: Path, c: Path) -> None:
     synced(a, b, c, x=b"old")
     in_place(a / "x", b"edited")
     with away(c), open_disk_mirror(a, b) as vol:

@@ -1,4 +1,4 @@
-"""The file system of one disk finds a file or a directory damaged: only fsck can change anything about it."""
+"""A file or directory that one brick's file system reports as corrupt, and that only fsck can repair."""
 
 import errno
 import os
@@ -24,14 +24,14 @@ def disk(request: pytest.FixtureRequest) -> DamagedDisk:
 
 
 @contextmanager
-def opened(disk: DamagedDisk, *copies: Path) -> Iterator[VolumeSync]:
-    with volgraph.open_sync(disk_mirror(*copies, self_heal_daemon=False), seams=seams_with(disk)) as volume:
+def opened(disk: DamagedDisk, *bricks: Path) -> Iterator[VolumeSync]:
+    with volgraph.open_sync(disk_mirror(*bricks, self_heal_daemon=False), seams=seams_with(disk)) as volume:
         yield volume
 
 
 @pytest.fixture
 def damaged(disk: DamagedDisk, a: Path, b: Path) -> DamagedDisk:
-    """Two copies with three files, of which one is damaged on b."""
+    """Two replicas with three files, one of which is damaged on b."""
     with opened(disk, a, b) as vol:
         vol.mkdir("/d")
         for name in ("bad", "x", "y"):
@@ -41,13 +41,13 @@ def damaged(disk: DamagedDisk, a: Path, b: Path) -> DamagedDisk:
     return disk
 
 
-def said(vol: VolumeSync) -> dict[str, str]:
+def heal_failures(vol: VolumeSync) -> dict[str, str]:
     report = vol.heal()
     assert not report.pending
     return {str(item.path): item.reason for item in report.failed}
 
 
-def test_a_listing_of_the_damaged_copy_alone_shows_all_names(damaged: DamagedDisk, a: Path, b: Path) -> None:
+def test_damaged_replica_alone_still_lists_all_entries(damaged: DamagedDisk, a: Path, b: Path) -> None:
     a.rename(a.with_name("lost"))
     with opened(damaged, a, b) as vol:
         assert sorted(vol.listdir("/d")) == ["bad", "x", "y"]
@@ -57,7 +57,7 @@ def test_a_listing_of_the_damaged_copy_alone_shows_all_names(damaged: DamagedDis
         assert refusal.value.errno in (errno.EBADMSG, errno.EUCLEAN)
 
 
-def test_a_heal_goes_on_with_all_others_and_names_the_damaged_file(damaged: DamagedDisk, a: Path, b: Path) -> None:
+def test_heal_reports_damaged_file_and_repairs_the_rest(damaged: DamagedDisk, a: Path, b: Path) -> None:
     (a / "d" / "x").write_bytes(b"edited on a")
     (a / "d" / "new").write_bytes(b"new on a")
     os.utime(a / "d" / "x", (2e9, 2e9))
@@ -70,7 +70,9 @@ def test_a_heal_goes_on_with_all_others_and_names_the_damaged_file(damaged: Dama
         health = vol.health()
         assert health.sentence == "degraded: replica b cannot read /d/bad: its file system is damaged"
         assert [each.line.split()[0] for each in health.commands] == ["fsck", "volgraph"]
-        assert said(vol) == {"/d/bad": "damaged on the disk of b"}  # without an end of heals that change nothing
+        assert heal_failures(vol) == {
+            "/d/bad": "damaged on the disk of b"
+        }  # it fails, instead of staying pending forever
     damaged.fsck()
     with opened(damaged, a, b) as vol:
         assert vol.heal().clean
@@ -81,10 +83,10 @@ def test_a_heal_goes_on_with_all_others_and_names_the_damaged_file(damaged: Dama
 @pytest.mark.parametrize("change", ["overwrite", "replace", "remove", "move"])
 @pytest.mark.parametrize("heals", [False, True])
 @pytest.mark.parametrize("left", ["the old file", "nothing"])
-def test_what_was_changed_meanwhile_stays_so(
+def test_change_to_damaged_file_is_healed_after_fsck(
     damaged: DamagedDisk, a: Path, b: Path, change: str, heals: bool, left: str
 ) -> None:
-    """The rest of the damaged disk can be used alone. Once it is repaired, it gets the change, whatever fsck left."""
+    """The rest of the damaged disk can serve alone. After the repair it gets the change, whatever fsck left."""
     with opened(damaged, a, b) as vol:
         if change == "overwrite":
             vol.write_bytes("/d/bad", b"newer")
@@ -96,7 +98,7 @@ def test_what_was_changed_meanwhile_stays_so(
         else:
             vol.rename("/d/bad", "/d/moved")
         if heals:
-            assert said(vol)
+            assert heal_failures(vol)
     with opened(damaged, a, b) as vol:
         wanted = {name: vol.read_bytes(f"/d/{name}") for name in vol.listdir("/d")}
     a.rename(a.with_name("away"))
@@ -113,11 +115,11 @@ def test_what_was_changed_meanwhile_stays_so(
         vol.heal()
         assert vol.heal(verify=True).clean
         assert {name: vol.read_bytes(f"/d/{name}") for name in vol.listdir("/d")} == wanted
-    for copy in (a, b):
-        assert {path.name: path.read_bytes() for path in (copy / "d").iterdir()} == wanted
+    for brick in (a, b):
+        assert {path.name: path.read_bytes() for path in (brick / "d").iterdir()} == wanted
 
 
-def test_a_damaged_directory_keeps_only_itself_from_being_healed(disk: DamagedDisk, a: Path, b: Path) -> None:
+def test_damaged_directory_does_not_block_other_heals(disk: DamagedDisk, a: Path, b: Path) -> None:
     with opened(disk, a, b) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/x", b"old")
@@ -126,7 +128,7 @@ def test_a_damaged_directory_keeps_only_itself_from_being_healed(disk: DamagedDi
         vol.write_bytes("/d/inside", b"new")
         vol.mkdir("/d/sub")
         vol.write_bytes("/x", b"new")
-        assert said(vol).keys() >= {"/d"}
+        assert heal_failures(vol).keys() >= {"/d"}
     a.rename(a.with_name("away"))
     with opened(disk, a, b) as vol:
         assert vol.read_bytes("/x") == b"new"
@@ -138,9 +140,7 @@ def test_a_damaged_directory_keeps_only_itself_from_being_healed(disk: DamagedDi
     assert (b / "d" / "inside").read_bytes() == b"new"
 
 
-def test_with_three_copies_the_third_is_healed_without_the_damaged_one(
-    disk: DamagedDisk, a: Path, b: Path, tmp_path: Path
-) -> None:
+def test_third_replica_is_healed_despite_damage_on_second(disk: DamagedDisk, a: Path, b: Path, tmp_path: Path) -> None:
     c = tmp_path / "c"
     c.mkdir()
     with opened(disk, a, b, c) as vol:
@@ -152,7 +152,7 @@ def test_with_three_copies_the_third_is_healed_without_the_damaged_one(
     (tmp_path / "away").rename(c)
     disk.damage(b / "bad")
     with opened(disk, a, b, c) as vol:
-        assert said(vol) == {"/bad": "damaged on the disk of b"}
+        assert heal_failures(vol) == {"/bad": "damaged on the disk of b"}
     assert [(c / name).read_bytes() for name in ("bad", "other")] == [b"new", b"new"]
     disk.fsck()
     with opened(disk, a, b, c) as vol:
@@ -161,7 +161,7 @@ def test_with_three_copies_the_third_is_healed_without_the_damaged_one(
 
 
 @pytest.mark.parametrize("disk", [errno.EIO], ids=errno.errorcode.get, indirect=True)
-def test_a_file_of_which_bytes_cannot_be_read_is_written_anew(disk: DamagedDisk, a: Path, b: Path) -> None:
+def test_scrub_rewrites_file_with_unreadable_data(disk: DamagedDisk, a: Path, b: Path) -> None:
     with opened(disk, a, b) as vol:
         vol.write_bytes("/f", b"data")
     disk.spoil_bytes(b / "f")
@@ -173,7 +173,7 @@ def test_a_file_of_which_bytes_cannot_be_read_is_written_anew(disk: DamagedDisk,
 
 
 @pytest.mark.parametrize("disk", [errno.EIO], ids=errno.errorcode.get, indirect=True)
-def test_one_that_may_be_newer_is_left_to_a_person(disk: DamagedDisk, a: Path, b: Path) -> None:
+def test_scrub_does_not_overwrite_unreadable_possibly_newer_file(disk: DamagedDisk, a: Path, b: Path) -> None:
     with opened(disk, a, b) as vol:
         vol.write_bytes("/f", b"data")
     (b / "f").write_bytes(b"newer data")
@@ -181,18 +181,18 @@ def test_one_that_may_be_newer_is_left_to_a_person(disk: DamagedDisk, a: Path, b
     with opened(disk, a, b) as vol:
         [item] = vol.heal(verify=True).failed
         assert "cannot read the file on b" in item.reason
-    assert [(copy / "f").read_bytes() for copy in (a, b)] == [b"data", b"newer data"]
+    assert [(brick / "f").read_bytes() for brick in (a, b)] == [b"data", b"newer data"]
 
 
 @pytest.mark.parametrize("disk", [errno.EUCLEAN], ids=errno.errorcode.get, indirect=True)
 @pytest.mark.parametrize("heals", [False, True], ids=["no heal", "a heal meanwhile"])
-def test_no_older_copy_stands_in_for_a_damaged_newer_one(disk: DamagedDisk, a: Path, b: Path, heals: bool) -> None:
+def test_stale_replica_is_not_read_when_newest_is_damaged(disk: DamagedDisk, a: Path, b: Path, heals: bool) -> None:
     with opened(disk, a, b) as vol:
         vol.write_bytes("/f", b"old")
-    away = a.rename(a.with_name("away"))
+    offline = a.rename(a.with_name("away"))
     with opened(disk, a, b) as vol:
         vol.write_bytes("/f", b"newest")
-    away.rename(a)
+    offline.rename(a)
     disk.damage(b / "f")
     with opened(disk, a, b) as vol:
         if heals:
@@ -204,11 +204,11 @@ def test_no_older_copy_stands_in_for_a_damaged_newer_one(disk: DamagedDisk, a: P
     with opened(disk, a, b) as vol:
         assert vol.heal().clean
         assert vol.listdir("/") == ["f"]
-    assert [(copy / "f").read_bytes() for copy in (a, b)] == [b"newest"] * 2
+    assert [(brick / "f").read_bytes() for brick in (a, b)] == [b"newest"] * 2
 
 
 @pytest.mark.parametrize("disk", [errno.EUCLEAN], ids=errno.errorcode.get, indirect=True)
-def test_an_edit_on_the_disk_outlasts_the_damage(disk: DamagedDisk, a: Path, b: Path) -> None:
+def test_out_of_band_edit_survives_damage_and_fsck(disk: DamagedDisk, a: Path, b: Path) -> None:
     with opened(disk, a, b) as vol:
         vol.write_bytes("/f", b"old")
     (b / "f").write_bytes(b"a person's work")
@@ -223,7 +223,7 @@ def test_an_edit_on_the_disk_outlasts_the_damage(disk: DamagedDisk, a: Path, b: 
 
 
 class BadSector(DamagedDisk):
-    """As Linux does: a read that reaches the sector ends before it, and only the next one fails."""
+    """As on Linux, a read that reaches the bad sector is short, and only the next read fails."""
 
     def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
         if name == "pread" and os.fstat(args[0]).st_ino == self._with_bad_sector and not args[2]:
@@ -231,7 +231,7 @@ class BadSector(DamagedDisk):
         return super().called(name, call, args, more)
 
 
-def test_a_read_that_ends_before_a_bad_sector_is_no_other_version(a: Path, b: Path) -> None:
+def test_short_read_at_bad_sector_is_not_a_conflict(a: Path, b: Path) -> None:
     with opened(disk := BadSector(), a, b) as vol:
         vol.write_bytes("/f", b"data")
     disk.spoil_bytes(b / "f")
@@ -239,7 +239,7 @@ def test_a_read_that_ends_before_a_bad_sector_is_no_other_version(a: Path, b: Pa
         assert [item.reason for item in vol.heal(verify=True).healed] == ["unreadable on b; check that disk"]
 
 
-def test_a_source_that_cannot_be_read_is_named(a: Path, b: Path) -> None:
+def test_unreadable_heal_source_is_reported_as_failing(a: Path, b: Path) -> None:
     with opened(disk := DamagedDisk(), a, b) as vol:
         vol.write_bytes("/f", b"old")
     with away(b), opened(disk, a, b) as vol:

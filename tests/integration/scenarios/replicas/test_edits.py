@@ -1,5 +1,7 @@
-"""Edits on a disk itself, after all copies were known to be equal: the other copies get them, unless they look like
-anything but an edit."""
+"""Out-of-band edits after a scrub has recorded a baseline.
+
+They are propagated to the other replicas, unless they could be something other than an edit.
+"""
 
 import os
 import shutil
@@ -45,22 +47,22 @@ QUIESCENT_NS = 300_000_000
 
 
 @pytest.fixture(autouse=True)
-def _files_rest_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In place of two seconds after the last write."""
+def _short_quiescence(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the two seconds for which a file must be unmodified."""
     for module in (inode, changelog):
         monkeypatch.setattr(module, "QUIESCENT_NS", QUIESCENT_NS)
 
 
-def verified(*disks: Path, **contents: bytes) -> None:
-    """Files made through the volume, and compared an hour ago."""
+def create_with_baseline(*disks: Path, **contents: bytes) -> None:
+    """Create files through the volume, backdate them by an hour, and scrub to record their baseline."""
     synced(*disks, **contents)
     for name in contents:
         for disk in disks:
             os.utime(disk / name, (time.time() - 3600,) * 2)
-    compared(*disks)
+    scrub(*disks)
 
 
-def compared(*disks: Path) -> HealReport:
+def scrub(*disks: Path) -> HealReport:
     with open_disk_mirror(*disks) as vol:
         return heal(vol, full=True)
 
@@ -69,33 +71,33 @@ def reasons(report: HealReport) -> dict[str, str]:
     return {str(item.path): item.reason for item in report.healed}
 
 
-def rested(*paths: Path) -> None:
-    """The last write to them was a minute ago."""
+def backdate(*paths: Path) -> None:
+    """Set the mtimes to a minute ago."""
     for path in paths:
         os.utime(path, (time.time() - 60,) * 2)
 
 
 @pytest.mark.parametrize("save", SAVING)
-def test_an_edit_on_one_copy_is_followed(a: Path, b: Path, save: Save) -> None:
-    verified(a, b, x=b"old", y=b"other")
+def test_scrub_propagates_edit_on_one_brick(a: Path, b: Path, save: Save) -> None:
+    create_with_baseline(a, b, x=b"old", y=b"other")
     save(b / "x", b"edited")
-    rested(b / "x")
-    assert reasons(compared(a, b))["/x"] == "edited on b"
+    backdate(b / "x")
+    assert reasons(scrub(a, b))["/x"] == "edited on b"
     assert common(a, b) == {"x": b"edited", "y": b"other"}
 
 
 @pytest.mark.parametrize("save", SAVING)
-def test_the_next_edit_is_followed_too(a: Path, b: Path, save: Save) -> None:
-    verified(a, b, x=b"old")
+def test_scrub_propagates_successive_edits(a: Path, b: Path, save: Save) -> None:
+    create_with_baseline(a, b, x=b"old")
     for disk, data in ((b, b"first edit"), (a, b"second edit"), (a, b"third")):
         save(disk / "x", data)
-        assert reasons(compared(a, b))["/x"] == f"edited on {disk.name}"
+        assert reasons(scrub(a, b))["/x"] == f"edited on {disk.name}"
         assert common(a, b) == {"x": data}
 
 
 @pytest.mark.parametrize("save", SAVING)
-def test_a_client_that_opens_an_edited_file_reads_the_edit(a: Path, b: Path, save: Save) -> None:
-    verified(a, b, x=b"old")
+def test_read_propagates_and_returns_out_of_band_edit(a: Path, b: Path, save: Save) -> None:
+    create_with_baseline(a, b, x=b"old")
     save(b / "x", b"edited")
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"edited"
@@ -107,16 +109,16 @@ def test_a_client_that_opens_an_edited_file_reads_the_edit(a: Path, b: Path, sav
 
 
 @pytest.mark.parametrize("save", SAVING)
-def test_a_write_goes_into_the_edited_file(a: Path, b: Path, save: Save) -> None:
-    verified(a, b, x=b"old")
+def test_write_applies_on_top_of_out_of_band_edit(a: Path, b: Path, save: Save) -> None:
+    create_with_baseline(a, b, x=b"old")
     save(b / "x", b"edited")
     with open_disk_mirror(a, b) as vol, vol.open("/x", "r+b") as file:
         file.pwrite(b"##", 0)
     assert common(a, b) == {"x": b"##ited"}
 
 
-def test_an_edited_file_can_be_removed_and_replaced(a: Path, b: Path) -> None:
-    verified(a, b, x=b"old", y=b"old", z=b"new")
+def test_edited_file_can_be_removed_and_replaced(a: Path, b: Path) -> None:
+    create_with_baseline(a, b, x=b"old", y=b"old", z=b"new")
     for name in "xy":
         in_place(b / name, b"edited")
     with open_disk_mirror(a, b) as vol:
@@ -125,29 +127,29 @@ def test_an_edited_file_can_be_removed_and_replaced(a: Path, b: Path) -> None:
     assert common(a, b) == {"y": b"new"}
 
 
-def test_a_file_that_was_shortened_stays_short(a: Path, b: Path) -> None:
-    verified(a, b, x=b"a long text")
+def test_scrub_propagates_out_of_band_truncation(a: Path, b: Path) -> None:
+    create_with_baseline(a, b, x=b"a long text")
     os.truncate(b / "x", 6)
-    assert reasons(compared(a, b)) == {"/x": "edited on b"}
+    assert reasons(scrub(a, b)) == {"/x": "edited on b"}
     assert common(a, b) == {"x": b"a long"}
 
 
 @pytest.mark.parametrize("size", [0, 4096])
-def test_the_first_blocks_of_a_file_do_not_replace_all_of_it(a: Path, b: Path, size: int) -> None:
-    """`cp -a` leaves them where it cannot read a dying disk to the end."""
+def test_truncation_at_block_boundary_is_a_conflict(a: Path, b: Path, size: int) -> None:
+    """`cp -a` leaves such a prefix when it cannot read a failing disk to the end."""
     film = os.urandom(10_000)
-    verified(a, b, x=film, y=film)
+    create_with_baseline(a, b, x=film, y=film)
     os.truncate(b / "x", size)
     in_place(b / "y", bytes(4096))
-    rested(b / "x", b / "y")
-    assert conflicts(compared(a, b)) == ["/x"]
+    backdate(b / "x", b / "y")
+    assert conflicts(scrub(a, b)) == ["/x"]
     assert files(a) == {"x": film, "y": bytes(4096)}
 
 
 @pytest.mark.parametrize("damaged", [b"rotten bytes", b""])
 @pytest.mark.parametrize("left_by", ["a backup", "being forgotten"])
-def test_a_disk_that_is_accepted_keeps_the_last_good_bytes(a: Path, b: Path, damaged: bytes, left_by: str) -> None:
-    verified(a, b, x=b"intact bytes")
+def test_accept_saves_intact_version_of_corrupted_file(a: Path, b: Path, damaged: bytes, left_by: str) -> None:
+    create_with_baseline(a, b, x=b"intact bytes")
     backup, before = b.with_suffix(".saved"), (a / "x").stat()
     subprocess.run(["cp", "-a", b, backup], check=True)
     if left_by == "a backup":
@@ -166,7 +168,7 @@ def test_a_disk_that_is_accepted_keeps_the_last_good_bytes(a: Path, b: Path, dam
 
 @pytest.mark.parametrize("named", ["#{}", "{}"], ids=["e2fsck", "xfs_repair"])
 @pytest.mark.parametrize("first", [True, False])
-def test_a_directory_that_fsck_has_found_is_moved_back(a: Path, b: Path, named: str, first: bool) -> None:
+def test_scrub_moves_directory_back_from_lost_and_found(a: Path, b: Path, named: str, first: bool) -> None:
     with open_disk_mirror(a, b) as vol:
         vol.makedirs("/d/e")
         vol.write_bytes("/d/e/f", b"text")
@@ -176,59 +178,59 @@ def test_a_directory_that_fsck_has_found_is_moved_back(a: Path, b: Path, named: 
     assert healed(a, b, full=True) == {"d/e/f": b"text", "lost+found/": b""}
 
 
-def test_the_same_edit_on_two_of_three_copies(a: Path, b: Path, c: Path) -> None:
-    verified(a, b, c, x=b"old")
+def test_identical_edit_on_two_bricks_propagates_to_third(a: Path, b: Path, c: Path) -> None:
+    create_with_baseline(a, b, c, x=b"old")
     for disk in (b, c):
         in_place(disk / "x", b"edited")
-    assert reasons(compared(a, b, c)) == {"/x": "edited on b, c"}
+    assert reasons(scrub(a, b, c)) == {"/x": "edited on b, c"}
     assert common(a, b, c) == {"x": b"edited"}
 
 
-def test_an_edit_on_a_disk_that_missed_a_rename(a: Path, b: Path) -> None:
-    verified(a, b, x=b"old")
+def test_edit_propagates_from_brick_that_missed_a_rename(a: Path, b: Path) -> None:
+    create_with_baseline(a, b, x=b"old")
     with away(b), open_disk_mirror(a, b) as vol:
         vol.rename("/x", "/y")
     in_place(b / "x", b"edited")
-    compared(a, b)
+    scrub(a, b)
     assert common(a, b) == {"y": b"edited"}
 
 
-def test_an_edit_through_one_of_two_hard_links(a: Path, b: Path) -> None:
-    verified(a, b, x=b"old")
+def test_edit_through_hard_link_propagates_to_both_names(a: Path, b: Path) -> None:
+    create_with_baseline(a, b, x=b"old")
     with open_disk_mirror(a, b) as vol:
         vol.link("/x", "/y")
-    compared(a, b)
+    scrub(a, b)
     in_place(b / "x", b"edited")
-    compared(a, b)
+    scrub(a, b)
     assert common(a, b) == {"x": b"edited", "y": b"edited"}
 
 
-def test_a_hard_link_that_an_editor_replaces_leaves_the_other_name_alone(a: Path, b: Path) -> None:
-    verified(a, b, x=b"old")
+def test_replacing_one_hard_link_leaves_the_other_unchanged(a: Path, b: Path) -> None:
+    create_with_baseline(a, b, x=b"old")
     with open_disk_mirror(a, b) as vol:
         vol.link("/x", "/y")
-    compared(a, b)
+    scrub(a, b)
     as_a_new_file(b / "x", b"edited")
-    compared(a, b)
+    scrub(a, b)
     assert {disk["y"] for disk in (files(a), files(b))} == {b"old"}
     assert files(b)["x"] == b"edited"
 
 
-def test_a_new_mode_on_one_copy_counts(a: Path, b: Path) -> None:
-    verified(a, b, x=b"old")
+def test_scrub_propagates_chmod_on_one_brick(a: Path, b: Path) -> None:
+    create_with_baseline(a, b, x=b"old")
     (b / "x").chmod(0o600)
-    assert reasons(compared(a, b)) == {"/x": "mode or owner changed on b"}
+    assert reasons(scrub(a, b)) == {"/x": "mode or owner changed on b"}
     assert [(disk / "x").stat().st_mode & 0o777 for disk in (a, b)] == [0o600, 0o600]
 
 
-def test_different_modes_on_both_copies_are_a_conflict(a: Path, b: Path) -> None:
-    verified(a, b, x=b"old")
+def test_different_chmods_on_both_bricks_conflict(a: Path, b: Path) -> None:
+    create_with_baseline(a, b, x=b"old")
     (a / "x").chmod(0o640)
     (b / "x").chmod(0o600)
-    assert conflicts(compared(a, b)) == ["/x"]
+    assert conflicts(scrub(a, b)) == ["/x"]
 
 
-def test_an_edit_on_a_disk_with_a_thread_of_its_own(a: Path, b: Path) -> None:
+def test_edit_propagates_in_worker_io_mode(a: Path, b: Path) -> None:
     disks = [Posix(disk.name, directory=str(disk), io_mode="worker") for disk in (a, b)]
     with volgraph.open_sync(Afr("mirror", disks, self_heal_daemon=False)) as vol:
         vol.write_bytes("/x", b"old")
@@ -238,12 +240,14 @@ def test_an_edit_on_a_disk_with_a_thread_of_its_own(a: Path, b: Path) -> None:
     assert common(a, b) == {"x": b"edited"}
 
 
-# --- bytes that no program wrote --------------------------------------------------------------------------------------
+# --- bit rot ---
 
 
-def flip(path: Path, data: bytes) -> None:
-    """As a bad disk does: nothing else of the file changes. The clock of the machine is no seam, so what the brick
-    remembers is changed to fit the file."""
+def corrupt(path: Path, data: bytes) -> None:
+    """Simulate bit rot: change the data and nothing else.
+
+    The ctime cannot be restored, so the brick's baseline is adjusted to match the file.
+    """
     old = path.stat()
     path.write_bytes(data)
     os.utime(path, ns=(old.st_atime_ns, old.st_mtime_ns))
@@ -255,33 +259,33 @@ def flip(path: Path, data: bytes) -> None:
                 database.execute("UPDATE files SET row = ? WHERE gfid = ?", (fitting, gfid))
 
 
-def test_flipped_bytes_are_healed_from_the_copy_that_fits(a: Path, b: Path) -> None:
-    verified(a, b, x=b"old")
+def test_bit_rot_is_healed_from_replica_matching_baseline(a: Path, b: Path) -> None:
+    create_with_baseline(a, b, x=b"old")
     advance_file_clock(QUIESCENT_NS)
-    compared(a, b)
-    flip(b / "x", b"olt")
-    assert reasons(compared(a, b)) == {"/x": "the data is corrupt on b; check that disk"}
+    scrub(a, b)
+    corrupt(b / "x", b"olt")
+    assert reasons(scrub(a, b)) == {"/x": "the data is corrupt on b; check that disk"}
     assert common(a, b) == {"x": b"old"}
 
 
-def test_an_edit_that_puts_the_time_back_is_a_conflict(a: Path, b: Path) -> None:
-    verified(a, b, x=b"old")
+def test_edit_with_unchanged_mtime_is_a_conflict(a: Path, b: Path) -> None:
+    create_with_baseline(a, b, x=b"old")
     advance_file_clock(QUIESCENT_NS)
-    compared(a, b)
+    scrub(a, b)
     old = (b / "x").stat()
     in_place(b / "x", b"new")
     os.utime(b / "x", ns=(old.st_atime_ns, old.st_mtime_ns))
-    report = compared(a, b)
+    report = scrub(a, b)
     assert conflicts(report) == ["/x"]
     assert "with the same mtime" in report.split_brain[0].reason
     assert (files(a), files(b)) == ({"x": b"old"}, {"x": b"new"})
 
 
-# --- a copy on another machine ----------------------------------------------------------------------------------------
+# --- remote replicas ---
 
 
 @pytest.mark.parametrize("edited", ["a", "b"])
-def test_an_edit_is_followed_to_and_from_a_served_copy(a: Path, b: Path, edited: str) -> None:
+def test_edit_propagates_to_and_from_remote_replica(a: Path, b: Path, edited: str) -> None:
     with Served.brick(b) as server:
         top = Afr("mirror", [Posix("a", directory=str(a)), client("b", server)], self_heal_daemon=False)
         with volgraph.open_sync(top) as vol:
@@ -292,39 +296,39 @@ def test_an_edit_is_followed_to_and_from_a_served_copy(a: Path, b: Path, edited:
     assert common(a, b) == {"x": b"edited"}
 
 
-# --- what looks like an edit, and is none -----------------------------------------------------------------------------
+# --- changes that are not propagated ---
 
 
-def test_different_edits_on_both_copies_are_a_conflict(a: Path, b: Path) -> None:
-    verified(a, b, x=b"old")
+def test_different_edits_on_both_bricks_conflict_despite_baseline(a: Path, b: Path) -> None:
+    create_with_baseline(a, b, x=b"old")
     in_place(a / "x", b"edited on a")
     in_place(b / "x", b"other edit on b")
-    assert conflicts(compared(a, b)) == ["/x"]
+    assert conflicts(scrub(a, b)) == ["/x"]
     assert healed(a, b, resolve="source=a") == {"x": b"edited on a", "x.conflict-b": b"other edit on b"}
 
 
 @pytest.mark.parametrize("longer", [False, True])
-def test_a_file_restored_from_a_backup_is_a_conflict(a: Path, b: Path, longer: bool) -> None:
-    """Also if it begins with what the other copy has: then it looks as if that one were still being copied."""
-    verified(a, b, x=b"today")
+def test_file_restored_from_backup_is_conflict(a: Path, b: Path, longer: bool) -> None:
+    """This holds even if the other version is a prefix of it, and so resembles an unfinished copy."""
+    create_with_baseline(a, b, x=b"today")
     in_place(b / "x", b"today, and what was removed since" if longer else b"last week")
     os.utime(b / "x", (time.time() - 7 * 86400,) * 2)
-    report = compared(a, b)
+    report = scrub(a, b)
     assert conflicts(report) == ["/x"]
     assert "restored from a backup" in report.split_brain[0].reason
     assert files(a) == {"x": b"today"}
 
 
-def test_an_edit_after_a_write_through_the_volume_is_a_conflict(a: Path, b: Path) -> None:
-    verified(a, b, x=b"old")
+def test_edit_after_volume_write_outdates_baseline_is_a_conflict(a: Path, b: Path) -> None:
+    create_with_baseline(a, b, x=b"old")
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"written")
     in_place(b / "x", b"edited")
-    assert conflicts(compared(a, b)) == ["/x"]
+    assert conflicts(scrub(a, b)) == ["/x"]
     assert files(a) == {"x": b"written"}
 
 
-def test_a_file_that_is_being_written_is_not_followed_yet(a: Path, b: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_edit_propagates_only_once_file_is_quiescent(a: Path, b: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     day, sleep = 86400, Clock.sleep
 
     async def write_while_the_heal_waits(clock: Clock, seconds: float) -> None:
@@ -334,12 +338,12 @@ def test_a_file_that_is_being_written_is_not_followed_yet(a: Path, b: Path, monk
         with (b / "film").open("ab") as file:
             file.write(b", and more")
 
-    verified(a, b, film=b"old")
+    create_with_baseline(a, b, film=b"old")
     in_place(b / "film", b"old and new")
     with monkeypatch.context() as patch:
         patch.setattr(inode, "QUIESCENT_NS", day * 10**9)
         patch.setattr(Clock, "sleep", write_while_the_heal_waits)
-        report = compared(a, b)
+        report = scrub(a, b)
     assert "still being written on b" in report.split_brain[0].reason
     assert conflicts(report) == ["/film"]
     assert files(a) == {"film": b"old"}
@@ -350,15 +354,15 @@ def test_a_file_that_is_being_written_is_not_followed_yet(a: Path, b: Path, monk
 
 
 @pytest.fixture
-def three_are_many(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In place of a hundred."""
+def low_mass_edit_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lower the mass-edit threshold from 100 to 3."""
     monkeypatch.setattr("volgraph.translators.cluster.afr.heal.run.MANY", 3)
 
 
-@pytest.mark.usefixtures("three_are_many")
-def test_very_many_edits_wait_for_one_command(a: Path, b: Path) -> None:
+@pytest.mark.usefixtures("low_mass_edit_threshold")
+def test_mass_edit_is_held_as_conflicts_until_resolved(a: Path, b: Path) -> None:
     names = ["f1", "f2", "f3", "f4"]
-    verified(a, b, **dict.fromkeys(names, b"work"))
+    create_with_baseline(a, b, **dict.fromkeys(names, b"work"))
     for name in names:
         as_a_new_file(b / name, b"encrypted")
     with open_disk_mirror(a, b) as vol:
@@ -370,20 +374,20 @@ def test_very_many_edits_wait_for_one_command(a: Path, b: Path) -> None:
     assert {left[name] for name in names} == {b"work"}
 
 
-@pytest.mark.usefixtures("three_are_many")
-def test_as_many_edits_among_ten_times_the_files_are_followed(a: Path, b: Path) -> None:
+@pytest.mark.usefixtures("low_mass_edit_threshold")
+def test_edits_to_a_tenth_of_all_files_are_propagated(a: Path, b: Path) -> None:
     names = [f"f{number}" for number in range(40)]
-    verified(a, b, **dict.fromkeys(names, b"work"))
+    create_with_baseline(a, b, **dict.fromkeys(names, b"work"))
     for name in names[:4]:
         in_place(b / name, b"edited")
-    assert compared(a, b).clean
+    assert scrub(a, b).clean
     assert list(common(a, b).values()).count(b"edited") == 4
 
 
-@pytest.mark.usefixtures("three_are_many")
-def test_readers_follow_few_edits_a_day(a: Path, b: Path) -> None:
+@pytest.mark.usefixtures("low_mass_edit_threshold")
+def test_reads_propagate_a_limited_number_of_edits(a: Path, b: Path) -> None:
     names = ["f1", "f2", "f3", "f4", "f5"]
-    verified(a, b, **dict.fromkeys(names, b"work"))
+    create_with_baseline(a, b, **dict.fromkeys(names, b"work"))
     for name in names:
         in_place(b / name, b"encrypted")
     read = list[bytes]()
@@ -396,37 +400,37 @@ def test_readers_follow_few_edits_a_day(a: Path, b: Path) -> None:
     assert list(files(a).values()).count(b"work") == 2
 
 
-# --- the memory of a brick --------------------------------------------------------------------------------------------
+# --- baselines ---
 
 
-@pytest.mark.parametrize("how", ["lost", "damaged", "of an earlier time"])
-def test_without_what_a_brick_remembers_an_edit_is_a_conflict(a: Path, b: Path, how: str) -> None:
-    verified(a, b, x=b"oldest")
+@pytest.mark.parametrize("how", ["lost", "damaged", "outdated"])
+def test_edit_without_valid_baseline_is_a_conflict(a: Path, b: Path, how: str) -> None:
+    create_with_baseline(a, b, x=b"oldest")
     database = a / ".glusterfs" / FILE_NAME
     earlier = database.read_bytes()
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"old")
-    compared(a, b)
+    scrub(a, b)
     if how == "lost":
         database.unlink()
     else:
-        database.write_bytes(earlier if how == "of an earlier time" else b"\xff" * len(earlier))
+        database.write_bytes(earlier if how == "outdated" else b"\xff" * len(earlier))
     in_place(b / "x", b"edited")
-    assert conflicts(compared(a, b)) == ["/x"]
+    assert conflicts(scrub(a, b)) == ["/x"]
     assert (files(a), files(b)) == ({"x": b"old"}, {"x": b"edited"})
     assert healed(a, b, resolve="source=b") == {"x": b"edited", "x.conflict-a": b"old"}
-    compared(a, b)
+    scrub(a, b)
     in_place(b / "x", b"edited again")
-    assert reasons(compared(a, b)) == {"/x": "edited on b"}
+    assert reasons(scrub(a, b)) == {"/x": "edited on b"}
 
 
-def test_a_restored_disk_wins_nothing_by_what_it_remembers(a: Path, b: Path) -> None:
-    verified(a, b, x=b"last week", y=b"last week")
+def test_baseline_of_restored_disk_does_not_override_newer_data(a: Path, b: Path) -> None:
+    create_with_baseline(a, b, x=b"last week", y=b"last week")
     backup = b.with_suffix(".saved")
     subprocess.run(["cp", "-a", b, backup], check=True)
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"today")
-    compared(a, b)
+    scrub(a, b)
     shutil.rmtree(b)
     backup.rename(b)
     with open_disk_mirror(a, b) as vol:
@@ -435,19 +439,19 @@ def test_a_restored_disk_wins_nothing_by_what_it_remembers(a: Path, b: Path) -> 
     assert healed(a, b, full=True) == {"x": b"today", "y": b"last week"}
 
 
-def test_no_edit_is_followed_while_a_copy_is_away(a: Path, b: Path, c: Path) -> None:
-    verified(a, b, c, x=b"old")
+def test_edit_is_not_propagated_while_a_replica_is_offline(a: Path, b: Path, c: Path) -> None:
+    create_with_baseline(a, b, c, x=b"old")
     in_place(b / "x", b"edited")
     with away(c):
-        assert conflicts(compared(a, b, c)) == ["/x"]
+        assert conflicts(scrub(a, b, c)) == ["/x"]
     assert healed(a, b, c) == {"x": b"old", "x.conflict-b": b"edited"}
 
 
-@pytest.mark.parametrize("names", ["x", "xyz"], ids=["by itself", "many at once"])
-def test_an_edit_is_followed_though_the_copy_has_missed_a_change_of_mode(a: Path, b: Path, names: str) -> None:
-    verified(a, b, **dict.fromkeys(names, b"old"))
+@pytest.mark.parametrize("names", ["x", "xyz"], ids=["single", "batched"])
+def test_edit_propagates_from_brick_that_missed_a_chmod(a: Path, b: Path, names: str) -> None:
+    create_with_baseline(a, b, **dict.fromkeys(names, b"old"))
     in_place(b / "x", b"new")
-    rested(b / "x")
+    backdate(b / "x")
     with away(b), open_disk_mirror(a, b) as vol:
         for name in names:
             vol.chmod(name, 0o600)
@@ -455,7 +459,7 @@ def test_an_edit_is_followed_though_the_copy_has_missed_a_change_of_mode(a: Path
     assert {(disk / name).stat().st_mode & 0o777 for disk in (a, b) for name in names} == {0o600}
 
 
-def test_a_time_that_the_volume_has_put_back_is_no_edit(a: Path, b: Path) -> None:
+def test_missed_utime_is_not_mistaken_for_an_edit(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     with away(b), open_disk_mirror(a, b) as vol:
         vol.utime("/x", (1000, 1000))
@@ -465,12 +469,12 @@ def test_a_time_that_the_volume_has_put_back_is_no_edit(a: Path, b: Path) -> Non
 
 @pytest.mark.parametrize("first", ["read", "write", "heal"])
 @pytest.mark.parametrize("edited", "ab")
-def test_an_edit_is_followed_though_the_editor_has_kept_the_old_file(a: Path, b: Path, edited: str, first: str) -> None:
-    verified(a, b, x=b"old")
+def test_edit_propagates_when_editor_keeps_backup_file(a: Path, b: Path, edited: str, first: str) -> None:
+    create_with_baseline(a, b, x=b"old")
     disk = a if edited == "a" else b
     (disk / "x").rename(disk / "x~")
     in_place(disk / "x", b"edited")
-    rested(disk / "x")
+    backdate(disk / "x")
     with open_disk_mirror(a, b) as vol:
         if first == "read":
             assert vol.read_bytes("/x") == b"edited"
@@ -479,29 +483,31 @@ def test_an_edit_is_followed_though_the_editor_has_kept_the_old_file(a: Path, b:
     assert healed(a, b, full=True) == {"x": b"written" if first == "write" else b"edited", "x~": b"old"}
 
 
-def test_a_long_file_with_a_backup_is_not_read_until_a_heal(a: Path, b: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_edited_file_with_backup_is_unreadable_until_healed(
+    a: Path, b: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(lookup, "QUICK_BYTES_MAX", 1)
-    verified(a, b, x=b"old")
+    create_with_baseline(a, b, x=b"old")
     (a / "x").rename(a / "x~")
     in_place(a / "x", b"edited")
-    rested(a / "x")
+    backdate(a / "x")
     with open_disk_mirror(a, b) as vol, pytest.raises(OSError, match="the copies differ"):
         vol.read_bytes("/x")
     assert healed(a, b, full=True) == {"x": b"edited", "x~": b"old"}
 
 
-def test_a_file_that_is_saved_anew_is_read_though_the_copy_has_missed_other_names(a: Path, b: Path) -> None:
-    verified(a, b, x=b"old")
+def test_replaced_file_is_read_from_brick_with_stale_entries(a: Path, b: Path) -> None:
+    create_with_baseline(a, b, x=b"old")
     with away(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/other", b"other")
     as_a_new_file(b / "x", b"edited")
-    rested(b / "x")
+    backdate(b / "x")
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"edited"
 
 
-def test_a_file_that_was_saved_anew_is_examined_while_its_comparison_waits(a: Path, b: Path) -> None:
-    """The heal of its folder has given it the old gfid. It has the old size, so nothing else tells."""
+def test_rename_over_replaced_file_fails_while_comparison_is_pending(a: Path, b: Path) -> None:
+    """The directory heal gave it the old gfid, and it has the old size, so nothing else reveals the edit."""
     synced(a, b, x=b"old", other=b"other")
     as_a_new_file(b / "x", b"new")
     os.utime(b / "x", (time.time() + 60,) * 2)
@@ -513,7 +519,7 @@ def test_a_file_that_was_saved_anew_is_examined_while_its_comparison_waits(a: Pa
     assert (files(a)["x"], files(b)["x"]) == (b"old", b"new")
 
 
-def new_on_each(a: Path, b: Path, on_a: bytes, on_b: bytes, times_ns: tuple[int, int]) -> None:
+def create_on_both(a: Path, b: Path, on_a: bytes, on_b: bytes, times_ns: tuple[int, int]) -> None:
     synced(a, b)
     for disk, data, ns in zip((a, b), (on_a, on_b), times_ns, strict=True):
         in_place(disk / "x", data)
@@ -521,9 +527,9 @@ def new_on_each(a: Path, b: Path, on_a: bytes, on_b: bytes, times_ns: tuple[int,
 
 
 @pytest.mark.parametrize(("at", "later_ns"), [(0, 0), (199_999, 0), (100_000, 4_000_000), (100_000, 1_500_000_000)])
-def test_two_new_files_of_one_name_and_size_are_a_conflict(a: Path, b: Path, at: int, later_ns: int) -> None:
+def test_new_files_of_equal_size_but_different_data_conflict(a: Path, b: Path, at: int, later_ns: int) -> None:
     one, other = bytes(200_000), (bytes(at) + b"!").ljust(200_000, b"\0")
-    new_on_each(a, b, one, other, (123, 123 + later_ns))
+    create_on_both(a, b, one, other, (123, 123 + later_ns))
     with open_disk_mirror(a, b) as vol:
         with pytest.raises(OSError, match="Input/output error"):
             vol.unlink("/x")
@@ -532,10 +538,10 @@ def test_two_new_files_of_one_name_and_size_are_a_conflict(a: Path, b: Path, at:
 
 
 @pytest.mark.parametrize("copied_ns", [1_234_567_891, 1_230_000_000, 2_000_000_000], ids=["cp -a", "exFAT", "FAT"])
-def test_a_caller_does_not_wait_until_all_of_a_copied_file_is_read(
+def test_lookup_checksums_only_both_ends_of_copied_file(
     a: Path, b: Path, copied_ns: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    new_on_each(a, b, bytes(200_000), bytes(200_000), (1_234_567_891, copied_ns))
+    create_on_both(a, b, bytes(200_000), bytes(200_000), (1_234_567_891, copied_ns))
     read, checksums = [], compare.range_checksums
     monkeypatch.setattr(compare, "range_checksums", lambda *args: read.append(args[-1]) or checksums(*args))
     with open_disk_mirror(a, b) as vol:

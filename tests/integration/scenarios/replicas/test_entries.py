@@ -1,4 +1,4 @@
-"""Names that not every copy has."""
+"""Directory entries that differ between replicas."""
 
 import os
 import re
@@ -37,7 +37,7 @@ from volgraph.translators.storage.posix.disk.records import DiskChangeJournal
 
 
 @pytest.mark.parametrize("full", [False, True], ids=["after it was seen", "by a full heal"])
-def test_two_disks_that_were_in_use_before_have_the_files_of_both(a: Path, b: Path, full: bool) -> None:
+def test_prepopulated_bricks_merge_their_files(a: Path, b: Path, full: bool) -> None:
     (b / "x").write_bytes(b"on b")
     (a / "y").write_bytes(b"on a")
     if not full:
@@ -47,9 +47,7 @@ def test_two_disks_that_were_in_use_before_have_the_files_of_both(a: Path, b: Pa
 
 
 @pytest.mark.parametrize("other", [b"on b", b"longer on b"])
-def test_two_files_at_one_name_are_a_conflict_though_a_third_copy_is_filled(
-    a: Path, b: Path, c: Path, other: bytes
-) -> None:
+def test_same_name_conflict_persists_when_third_replica_is_filled(a: Path, b: Path, c: Path, other: bytes) -> None:
     synced(a, b, c)
     (a / "x").write_bytes(b"on a")
     (b / "x").write_bytes(other)
@@ -58,7 +56,7 @@ def test_two_files_at_one_name_are_a_conflict_though_a_third_copy_is_filled(
     assert sorted(healed(a, b, c, resolve="source=a").values()) == sorted([b"on a", other])
 
 
-def test_removing_what_one_copy_alone_has_removes_nothing_else(a: Path, b: Path) -> None:
+def test_unlink_of_unreplicated_file_keeps_its_siblings(a: Path, b: Path) -> None:
     for name in "xyz":
         (b / name).write_bytes(b"on b")
     with open_disk_mirror(a, b) as vol:
@@ -67,7 +65,7 @@ def test_removing_what_one_copy_alone_has_removes_nothing_else(a: Path, b: Path)
     assert healed(a, b) == {"y": b"on b", "z": b"on b"}
 
 
-def test_what_was_deleted_by_hand_on_one_copy_is_made_again(a: Path, b: Path) -> None:
+def test_file_deleted_on_one_brick_is_restored(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     (b / "x").unlink()
     with open_disk_mirror(a, b) as vol:
@@ -76,7 +74,7 @@ def test_what_was_deleted_by_hand_on_one_copy_is_made_again(a: Path, b: Path) ->
     assert healed(a, b, full=True) == {"x": b"old"}
 
 
-def test_what_was_removed_while_a_copy_was_away_goes_there_too(a: Path, b: Path) -> None:
+def test_heal_replicates_unlink_missed_during_outage(a: Path, b: Path) -> None:
     synced(a, b, x=b"old", y=b"old")
     with away(b), open_disk_mirror(a, b) as vol:
         vol.unlink("/x")
@@ -86,7 +84,7 @@ def test_what_was_removed_while_a_copy_was_away_goes_there_too(a: Path, b: Path)
 
 
 @pytest.mark.parametrize("save", SAVING)
-def test_what_was_removed_while_somebody_edited_it_on_the_other_copy_stays(a: Path, b: Path, save: Save) -> None:
+def test_file_edited_on_offline_brick_survives_unlink(a: Path, b: Path, save: Save) -> None:
     synced(a, b, x=b"old")
     with away(b), open_disk_mirror(a, b) as vol:
         vol.unlink("/x")
@@ -97,7 +95,7 @@ def test_what_was_removed_while_somebody_edited_it_on_the_other_copy_stays(a: Pa
     assert healed(a, b) == {"x": b"edited"}
 
 
-def test_a_file_put_into_one_copy_and_looked_at_is_not_taken_for_a_removed_one(a: Path, b: Path) -> None:
+def test_file_added_on_brick_is_not_mistaken_for_deleted(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     (b / "photo").write_bytes(b"photo")
     with open_disk_mirror(a, b) as vol:
@@ -109,7 +107,7 @@ def test_a_file_put_into_one_copy_and_looked_at_is_not_taken_for_a_removed_one(a
     assert healed(a, b) == {"x": b"old", "y": b"new", "photo": b"photo"}
 
 
-def test_a_directory_removed_while_somebody_put_a_file_into_it_has_that_file_alone(a: Path, b: Path) -> None:
+def test_removed_directory_keeps_only_file_added_on_offline_brick(a: Path, b: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         vol.makedirs("/d/below")
         vol.write_bytes("/d/old", b"old")
@@ -120,7 +118,7 @@ def test_a_directory_removed_while_somebody_put_a_file_into_it_has_that_file_alo
     assert healed(a, b) == {"d/new": b"new"}
 
 
-def test_a_directory_moved_while_somebody_put_a_file_into_it_has_that_file_too(a: Path, b: Path) -> None:
+def test_renamed_directory_keeps_file_added_on_offline_brick(a: Path, b: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/old", b"old")
@@ -133,7 +131,7 @@ def test_a_directory_moved_while_somebody_put_a_file_into_it_has_that_file_too(a
     assert healed(a, b) == {"e/old": b"old", "e/new": b"new"}
 
 
-def test_a_directory_deleted_by_hand_on_one_copy_and_edited_on_the_other_is_made_again(a: Path, b: Path) -> None:
+def test_directory_deleted_on_one_brick_is_restored_with_edits(a: Path, b: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/x", b"old")
@@ -147,7 +145,7 @@ def test_a_directory_deleted_by_hand_on_one_copy_and_edited_on_the_other_is_made
     assert healed(a, b, full=True) == {"d/x": b"edited", "d/y": b"old"}
 
 
-def test_a_file_is_made_in_a_directory_deleted_by_hand_on_one_copy(a: Path, b: Path) -> None:
+def test_create_succeeds_in_directory_deleted_on_one_brick(a: Path, b: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/x", b"old")
@@ -160,7 +158,7 @@ def test_a_file_is_made_in_a_directory_deleted_by_hand_on_one_copy(a: Path, b: P
 
 
 @pytest.mark.parametrize("change", ["removed", "renamed"])
-def test_a_heal_tells_of_a_directory_in_which_a_name_was_changed(change: str, a: Path, b: Path) -> None:
+def test_heal_reports_directory_whose_entries_changed(change: str, a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     with away(b), open_disk_mirror(a, b) as vol:
         vol.unlink("/x") if change == "removed" else vol.rename("/x", "/y")
@@ -169,7 +167,7 @@ def test_a_heal_tells_of_a_directory_in_which_a_name_was_changed(change: str, a:
     assert common(a, b) == ({} if change == "removed" else {"y": b"old"})
 
 
-def test_what_was_deleted_by_hand_on_most_copies_is_made_again(a: Path, b: Path, c: Path) -> None:
+def test_file_deleted_on_majority_of_bricks_is_restored(a: Path, b: Path, c: Path) -> None:
     synced(a, b, c, x=b"old")
     (b / "x").unlink()
     (c / "x").unlink()
@@ -178,7 +176,7 @@ def test_what_was_deleted_by_hand_on_most_copies_is_made_again(a: Path, b: Path,
     assert healed(a, b, c, full=True) == {"x": b"old"}
 
 
-def test_an_emptied_disk_is_kept_out_until_it_is_accepted(a: Path, b: Path) -> None:
+def test_blank_disk_is_quarantined_until_accepted(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     b.rename(b.with_suffix(".lost"))
     b.mkdir()
@@ -191,7 +189,7 @@ def test_an_emptied_disk_is_kept_out_until_it_is_accepted(a: Path, b: Path) -> N
 
 
 @pytest.mark.parametrize("left", ["", ".hidden"], ids=["nothing is left", "a hidden file is left"])
-def test_a_disk_that_was_emptied_in_place_is_no_whole_copy(left: str, a: Path, b: Path) -> None:
+def test_brick_wiped_in_place_is_unusable_until_accepted(left: str, a: Path, b: Path) -> None:
     """Its root still has the ids of the mirror."""
     synced(a, b, x=b"old", **{".hidden": b"old"})
     for each in [each for each in b.iterdir() if each.name != left]:
@@ -205,7 +203,7 @@ def test_a_disk_that_was_emptied_in_place_is_no_whole_copy(left: str, a: Path, b
     assert common(a, b) == {"x": b"old", ".hidden": b"old"}
 
 
-def test_what_was_made_by_hand_where_the_volume_made_something_meanwhile_is_kept_beside(a: Path, b: Path) -> None:
+def test_brick_file_colliding_with_volume_file_becomes_conflict_copy(a: Path, b: Path) -> None:
     synced(a, b)
     with away(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"volume")
@@ -215,7 +213,7 @@ def test_what_was_made_by_hand_where_the_volume_made_something_meanwhile_is_kept
     assert healed(a, b) == {"x": b"volume", "x.conflict-b": b"by hand"}
 
 
-def test_equal_files_put_into_both_copies_are_one(a: Path, b: Path) -> None:
+def test_equal_files_added_to_both_bricks_merge(a: Path, b: Path) -> None:
     synced(a, b)
     (a / "x").write_bytes(b"same")
     (b / "x").write_bytes(b"same")
@@ -225,8 +223,8 @@ def test_equal_files_put_into_both_copies_are_one(a: Path, b: Path) -> None:
     assert healed(a, b, full=True) == {"x": b"both"}
 
 
-@pytest.mark.parametrize("right", "ab")
-def test_different_files_put_into_both_copies_are_a_conflict(a: Path, b: Path, right: str) -> None:
+@pytest.mark.parametrize("winner", "ab")
+def test_different_files_added_to_both_bricks_conflict(a: Path, b: Path, winner: str) -> None:
     synced(a, b)
     (a / "x").write_bytes(b"on a")
     (b / "x").write_bytes(b"on b, longer")
@@ -235,16 +233,16 @@ def test_different_files_put_into_both_copies_are_a_conflict(a: Path, b: Path, r
         assert conflicts(heal(vol, full=True)) == ["/x"]
         refused(vol, "/x")
     versions = {"a": b"on a", "b": b"on b, longer"}
-    assert healed(a, b, resolve=f"source={right}") == {
-        "x": versions.pop(right),
+    assert healed(a, b, resolve=f"source={winner}") == {
+        "x": versions.pop(winner),
         **{f"x.conflict-{loser}": data for loser, data in versions.items()},
     }
 
 
-def test_a_directory_made_through_the_volume_while_each_copy_was_away_has_the_files_of_both(a: Path, b: Path) -> None:
+def test_directories_created_separately_on_each_replica_merge(a: Path, b: Path) -> None:
     synced(a, b)
-    for gone, name in ((b, "without b"), (a, "without a")):
-        with away(gone), open_disk_mirror(a, b) as vol:
+    for offline, name in ((b, "without b"), (a, "without a")):
+        with away(offline), open_disk_mirror(a, b) as vol:
             vol.mkdir("/album")
             vol.write_bytes(f"/album/{name}", b"photo")
     with open_disk_mirror(a, b) as vol:
@@ -253,10 +251,8 @@ def test_a_directory_made_through_the_volume_while_each_copy_was_away_has_the_fi
 
 
 @pytest.mark.parametrize("listed", [False, True])
-def test_who_writes_to_the_old_name_of_what_was_renamed_by_hand_spares_the_new_one(
-    a: Path, b: Path, listed: bool
-) -> None:
-    """A rename by hand on a brick may be a user's backup."""
+def test_write_to_old_name_spares_file_renamed_on_brick(a: Path, b: Path, listed: bool) -> None:
+    """An out-of-band rename may be a user's backup."""
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         for name in ("/x", "/d/y"):
@@ -272,11 +268,11 @@ def test_who_writes_to_the_old_name_of_what_was_renamed_by_hand_spares_the_new_o
     assert healed(a, b) == {"x": b"new", "x.old": b"precious", "d/y": b"new", "d.old/y": b"precious"}
 
 
-@pytest.mark.parametrize("looked_at", [False, True])
-@pytest.mark.parametrize("new", ["d/new", "new"], ids=["in its folder", "in another folder"])
+@pytest.mark.parametrize("listed", [False, True])
+@pytest.mark.parametrize("new", ["d/new", "new"], ids=["same directory", "other directory"])
 @pytest.mark.parametrize("moved", "ab")
-def test_a_folder_that_was_moved_by_hand_has_its_new_place_whatever_changes_the_other_copy(
-    moved: str, new: str, looked_at: bool, a: Path, b: Path
+def test_directory_move_on_brick_wins_over_later_chmod_elsewhere(
+    moved: str, new: str, listed: bool, a: Path, b: Path
 ) -> None:
     with open_disk_mirror(a, b) as vol:
         vol.makedirs("/d/old")
@@ -284,7 +280,7 @@ def test_a_folder_that_was_moved_by_hand_has_its_new_place_whatever_changes_the_
         vol.write_bytes("/d/y", b"photo")
     one, other = (a, b) if moved == "a" else (b, a)
     (one / "d" / "old").rename(one / new)
-    if looked_at:
+    if listed:
         with open_disk_mirror(a, b) as vol:
             vol.listdir("/")
     if (other / "d" / "old").exists():
@@ -295,9 +291,7 @@ def test_a_folder_that_was_moved_by_hand_has_its_new_place_whatever_changes_the_
 @pytest.mark.parametrize("by", ["name", "listing"])
 @pytest.mark.parametrize("new", ["done/job", "done/made by hand/job"])
 @pytest.mark.parametrize("moved", "ab")
-def test_removing_the_old_place_of_a_folder_that_was_moved_by_hand_spares_the_new_one(
-    moved: str, new: str, by: str, a: Path, b: Path
-) -> None:
+def test_removing_old_parent_spares_directory_moved_on_brick(moved: str, new: str, by: str, a: Path, b: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         vol.makedirs("/inbox/job")
         vol.mkdir("/done")
@@ -317,7 +311,7 @@ def test_removing_the_old_place_of_a_folder_that_was_moved_by_hand_spares_the_ne
 
 
 @pytest.mark.parametrize("moved", "ab")
-def test_folders_that_were_moved_into_each_other_by_hand_stand_at_one_place(moved: str, a: Path, b: Path) -> None:
+def test_nested_directory_moves_on_brick_heal_without_duplicates(moved: str, a: Path, b: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         for path in ("/one", "/two/three", "/four", "/removed/deep"):
             vol.makedirs(path)
@@ -333,7 +327,7 @@ def test_folders_that_were_moved_into_each_other_by_hand_stand_at_one_place(move
     assert healed(a, b, full=True) == dict.fromkeys(paths, b"photo")
 
 
-def test_a_folder_that_a_heal_moves_while_its_old_path_is_looked_up_is_gone_from_there(
+def test_lookup_racing_with_healed_directory_move_gets_enoent(
     a: Path, b: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def after_a_heal(afr, *args):
@@ -349,7 +343,7 @@ def test_a_folder_that_a_heal_moves_while_its_old_path_is_looked_up_is_gone_from
 
 
 @pytest.fixture
-def with_folder(a: Path, b: Path) -> tuple[Path, Path]:
+def populated(a: Path, b: Path) -> tuple[Path, Path]:
     with open_disk_mirror(a, b) as vol:
         for name in "dpq":
             vol.mkdir(f"/{name}")
@@ -358,46 +352,44 @@ def with_folder(a: Path, b: Path) -> tuple[Path, Path]:
     return a, b
 
 
-STAYS = {"p/p": b"photo", "q/q": b"photo", "old": b"old"}
+UNCHANGED = {"p/p": b"photo", "q/q": b"photo", "old": b"old"}
 
 
 @pytest.mark.parametrize("also", ["removed", "made"])
 @pytest.mark.parametrize("new", ["e", "p/d"])
-def test_a_folder_is_moved_by_hand_on_a_copy_that_then_misses_another_name(
-    with_folder: tuple[Path, Path], new: str, also: str
+def test_directory_move_propagates_from_brick_with_stale_entries(
+    populated: tuple[Path, Path], new: str, also: str
 ) -> None:
-    a, b = with_folder
+    a, b = populated
     (a / "d").rename(a / new)
     with away(a), open_disk_mirror(a, b) as vol:
         vol.unlink("/old") if also == "removed" else vol.write_bytes("/new", b"new")
-    stays = STAYS | {"new": b"new"} if also == "made" else {"p/p": b"photo", "q/q": b"photo"}
-    assert healed(a, b, full=True) == {f"{new}/d": b"photo"} | stays
+    unchanged = UNCHANGED | {"new": b"new"} if also == "made" else {"p/p": b"photo", "q/q": b"photo"}
+    assert healed(a, b, full=True) == {f"{new}/d": b"photo"} | unchanged
 
 
-@pytest.mark.parametrize("by_hand", ["e", "p/d"])
+@pytest.mark.parametrize("on_brick", ["e", "p/d"])
 @pytest.mark.parametrize("by_volume", ["f", "q/d"])
-def test_a_folder_that_the_volume_has_moved_meanwhile_is_where_the_volume_put_it(
-    with_folder: tuple[Path, Path], by_volume: str, by_hand: str
+def test_volume_directory_rename_wins_over_rename_on_brick(
+    populated: tuple[Path, Path], by_volume: str, on_brick: str
 ) -> None:
-    a, b = with_folder
+    a, b = populated
     with away(b), open_disk_mirror(a, b) as vol:
         vol.rename("/d", f"/{by_volume}")
-    (b / "d").rename(b / by_hand)
-    assert healed(a, b, full=True) == {f"{by_volume}/d": b"photo"} | STAYS
+    (b / "d").rename(b / on_brick)
+    assert healed(a, b, full=True) == {f"{by_volume}/d": b"photo"} | UNCHANGED
 
 
 @pytest.mark.parametrize("places", [("e", "f"), ("p/d", "q/d"), ("e", "q/d")])
-def test_a_folder_that_was_moved_on_each_copy_while_the_other_was_away_has_the_later_place(
-    with_folder: tuple[Path, Path], places: tuple[str, str]
-) -> None:
-    a, b = with_folder
+def test_later_of_two_diverging_directory_renames_wins(populated: tuple[Path, Path], places: tuple[str, str]) -> None:
+    a, b = populated
     for absent, place in zip((b, a), places, strict=True):
         with away(absent), open_disk_mirror(a, b) as vol:
             vol.rename("/d", f"/{place}")
-    assert healed(a, b) == {f"{places[1]}/d": b"photo"} | STAYS
+    assert healed(a, b) == {f"{places[1]}/d": b"photo"} | UNCHANGED
 
 
-def test_a_conflict_is_one_also_where_a_copy_has_missed_another_name(a: Path, b: Path) -> None:
+def test_conflict_is_detected_in_directory_with_stale_entries(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     as_a_new_file(a / "x", b"edited")
     with away(b), open_disk_mirror(a, b) as vol:
@@ -412,21 +404,21 @@ def test_a_conflict_is_one_also_where_a_copy_has_missed_another_name(a: Path, b:
     assert healed(a, b, resolve="source=a") == {"x": b"edited", "x.conflict-b": b"old", "y": b"on b"}
 
 
-@pytest.mark.parametrize("right", "ab")
-def test_symlinks_that_lead_to_different_places_are_a_conflict(a: Path, b: Path, right: str) -> None:
+@pytest.mark.parametrize("winner", "ab")
+def test_symlinks_with_different_targets_conflict(a: Path, b: Path, winner: str) -> None:
     for disk, target in ((a, "on a"), (b, "on b")):
         (disk / "x").symlink_to(target)
     with open_disk_mirror(a, b) as vol:
         assert conflicts(heal(vol, full=True)) == ["/x"]
-        heal(vol, resolve=f"source={right}")
+        heal(vol, resolve=f"source={winner}")
         assert heal(vol, full=True).clean
     for disk in (a, b):
-        assert (disk / "x").readlink() == Path(f"on {right}")
-        (beside,) = disk.glob("x.conflict-*")
-        assert beside.readlink() != Path(f"on {right}")
+        assert (disk / "x").readlink() == Path(f"on {winner}")
+        (conflict_copy,) = disk.glob("x.conflict-*")
+        assert conflict_copy.readlink() != Path(f"on {winner}")
 
 
-def test_a_directory_of_which_a_copy_lacks_names_is_removed_before_a_heal(a: Path, b: Path) -> None:
+def test_rmtree_succeeds_while_replica_has_stale_entries(a: Path, b: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/x", b"old")
@@ -437,10 +429,12 @@ def test_a_directory_of_which_a_copy_lacks_names_is_removed_before_a_heal(a: Pat
     assert healed(a, b) == {}
 
 
-@pytest.mark.parametrize("goes", ["removed", "replaced", "moved away"])
-def test_what_somebody_put_at_a_name_of_the_volume_outlives_what_stood_there(a: Path, b: Path, goes: str) -> None:
-    """The copy has missed another change in that directory, so the heal does not trust its names. The file is saved
-    between the lookup and the change, as it can be below a mount."""
+@pytest.mark.parametrize("change", ["removed", "replaced", "renamed"])
+def test_file_saved_on_brick_survives_racing_unlink_or_rename(a: Path, b: Path, change: str) -> None:
+    """The replica missed another change in the directory, so the heal does not trust its entries.
+
+    The file is saved between the lookup and the fop, as can happen below a mount.
+    """
     synced(a, b, x=b"old", y=b"old too")
     with away(b), open_disk_mirror(a, b) as vol:
         vol.write_bytes("/z", b"new")
@@ -448,9 +442,9 @@ def test_what_somebody_put_at_a_name_of_the_volume_outlives_what_stood_there(a: 
         afr = vol.graph.top
         x, y = (vol._portal.call(vol._wrapped._paths.find, path).loc for path in ("/x", "/y"))
         as_a_new_file(b / "x", b"by hand")
-        if goes == "removed":
+        if change == "removed":
             vol._portal.call(afr.unlink, Call(), x)
-        elif goes == "moved away":
+        elif change == "renamed":
             vol._portal.call(afr.rename, Call(), x, Loc(parent=ROOT_GFID, name=b"w"))
         else:
             with pytest.raises(OSError, match="are in conflict"):
@@ -458,12 +452,12 @@ def test_what_somebody_put_at_a_name_of_the_volume_outlives_what_stood_there(a: 
     left = {
         "removed": {"x": b"by hand", "y": b"old too"},
         "replaced": {"x": b"old", "x.conflict-b": b"by hand", "y": b"old too"},
-        "moved away": {"x": b"by hand", "w": b"old", "y": b"old too"},
+        "renamed": {"x": b"by hand", "w": b"old", "y": b"old too"},
     }
-    assert healed(a, b, resolve="source=a" if goes == "replaced" else "") == {"z": b"new"} | left[goes]
+    assert healed(a, b, resolve="source=a" if change == "replaced" else "") == {"z": b"new"} | left[change]
 
 
-def test_a_file_that_was_moved_to_a_name_where_the_other_copy_made_one_is_a_conflict(a: Path, b: Path) -> None:
+def test_rename_and_create_of_same_name_conflict(a: Path, b: Path) -> None:
     synced(a, b, f=b"old")
     with away(b), open_disk_mirror(a, b) as vol:
         vol.rename("/f", "/g")
@@ -475,7 +469,7 @@ def test_a_file_that_was_moved_to_a_name_where_the_other_copy_made_one_is_a_conf
 
 
 @pytest.mark.parametrize("then", ["removed", "written", "replaced"])
-def test_a_new_time_that_a_copy_has_missed_is_no_edit_of_a_person(a: Path, b: Path, then: str) -> None:
+def test_missed_utime_before_other_change_causes_no_conflict(a: Path, b: Path, then: str) -> None:
     synced(a, b, f=b"old")
     with away(b), open_disk_mirror(a, b) as vol:
         vol.utime("/f", (1e9, 1e9))
@@ -489,7 +483,7 @@ def test_a_new_time_that_a_copy_has_missed_is_no_edit_of_a_person(a: Path, b: Pa
     assert healed(a, b) == ({} if then == "removed" else {"f": b"new"})
 
 
-def test_an_edit_of_a_person_outlasts_a_new_time_and_a_removal(a: Path, b: Path) -> None:
+def test_brick_edit_survives_missed_utime_and_unlink(a: Path, b: Path) -> None:
     synced(a, b, f=b"old")
     (b / "f").write_bytes(b"a person's work")
     with away(b), open_disk_mirror(a, b) as vol:
@@ -498,14 +492,12 @@ def test_an_edit_of_a_person_outlasts_a_new_time_and_a_removal(a: Path, b: Path)
     assert healed(a, b) == {"f": b"a person's work"}
 
 
-# --- renamed or moved by hand, and changed through the volume --------------------------------------------------------
+# --- renamed out of band, and changed through the volume ---
 
 
 @pytest.mark.parametrize("renamed_on", "ab")
 @pytest.mark.parametrize("new", ["a-backup", "z-backup"])
-def test_a_listing_gives_no_gfid_of_a_file_that_one_copy_has_at_another_name(
-    a: Path, b: Path, renamed_on: str, new: str
-) -> None:
+def test_readdirp_omits_iatt_of_file_renamed_on_one_brick(a: Path, b: Path, renamed_on: str, new: str) -> None:
     """A mount would open it without a lookup, and write both files."""
 
     async def attributes(afr: Afr) -> dict[bytes, bool]:
@@ -520,7 +512,7 @@ def test_a_listing_gives_no_gfid_of_a_file_that_one_copy_has_at_another_name(
 
 
 @pytest.mark.parametrize("new", ["a-backup", "z-backup"])
-def test_a_file_that_is_open_keeps_its_name_when_a_heal_finds_a_rename_by_hand(a: Path, b: Path, new: str) -> None:
+def test_open_file_keeps_its_name_after_rename_on_brick(a: Path, b: Path, new: str) -> None:
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/m", b"precious")
         with vol.open("/m", "r+b") as file:
@@ -531,9 +523,7 @@ def test_a_file_that_is_open_keeps_its_name_when_a_heal_finds_a_rename_by_hand(a
     assert healed(a, b) == {"m": b"new data", new: b"precious"}
 
 
-def test_a_lookup_sees_that_another_heal_has_parted_a_renamed_file(
-    a: Path, b: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lookup_sees_concurrent_heal_split_a_renamed_file(a: Path, b: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settle = repairs.CallerRepairs.settle
 
     async def after_another_heal(self, *args, **kwargs) -> bool:
@@ -548,9 +538,9 @@ def test_a_lookup_sees_that_another_heal_has_parted_a_renamed_file(
     assert healed(a, b, full=True) == {"x": b"new", "x.old": b"precious"}
 
 
-@pytest.mark.parametrize("size", [8, 100_000], ids=["many at once", "by itself"])
-@pytest.mark.parametrize("new", ["d/0.old", "backup"], ids=["in its folder", "in another folder"])
-def test_what_was_renamed_on_a_disk_that_was_away_is_not_overwritten(a: Path, b: Path, new: str, size: int) -> None:
+@pytest.mark.parametrize("size", [8, 100_000], ids=["batched", "single"])
+@pytest.mark.parametrize("new", ["d/0.old", "backup"], ids=["same directory", "other directory"])
+def test_heal_does_not_overwrite_file_renamed_on_offline_brick(a: Path, b: Path, new: str, size: int) -> None:
     old, names = b"o" * size, [f"d/{number}" for number in range(3)]
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
@@ -566,8 +556,8 @@ def test_what_was_renamed_on_a_disk_that_was_away_is_not_overwritten(a: Path, b:
     assert healed(a, b, full=True) == {**dict.fromkeys(names, b"new"), new: old}
 
 
-@pytest.mark.parametrize("new", ["keep", "other/keep"], ids=["in its folder", "in another folder"])
-def test_a_folder_that_was_renamed_on_a_disk_that_was_away_keeps_its_files(a: Path, b: Path, new: str) -> None:
+@pytest.mark.parametrize("new", ["keep", "other/keep"], ids=["same directory", "other directory"])
+def test_directory_renamed_on_offline_brick_survives_rmtree(a: Path, b: Path, new: str) -> None:
     with open_disk_mirror(a, b) as vol:
         vol.makedirs("/trip/day")
         vol.mkdir("/other")
@@ -579,8 +569,8 @@ def test_a_folder_that_was_renamed_on_a_disk_that_was_away_keeps_its_files(a: Pa
     assert healed(a, b, full=True) == dict.fromkeys((f"{new}/1", f"{new}/day/2", "other/3"), b"photo")
 
 
-@pytest.mark.parametrize("looked_at", [False, True])
-def test_a_folder_that_was_moved_out_of_a_brick_is_no_part_of_it(a: Path, b: Path, looked_at: bool) -> None:
+@pytest.mark.parametrize("listed", [False, True])
+def test_directory_moved_out_of_brick_is_never_written(a: Path, b: Path, listed: bool) -> None:
     names = ("trip/1", "trip/2", "trip/day/3")
     with open_disk_mirror(a, b) as vol:
         vol.makedirs("/trip/day")
@@ -589,7 +579,7 @@ def test_a_folder_that_was_moved_out_of_a_brick_is_no_part_of_it(a: Path, b: Pat
     archive = b.with_name("archive")
     archive.mkdir()
     (b / "trip").rename(archive / "trip")
-    if looked_at:
+    if listed:
         with open_disk_mirror(a, b) as vol:
             vol.listdir("/trip")
     healed(a, b, full=True)
@@ -601,9 +591,7 @@ def test_a_folder_that_was_moved_out_of_a_brick_is_no_part_of_it(a: Path, b: Pat
 
 
 @pytest.mark.parametrize("moved_on", "ab")
-def test_files_that_were_moved_by_hand_into_a_new_folder_are_files_of_their_own(
-    a: Path, b: Path, moved_on: str
-) -> None:
+def test_files_moved_into_new_brick_directory_become_independent(a: Path, b: Path, moved_on: str) -> None:
     synced(a, b, x=b"precious", y=b"precious")
     disk = a if moved_on == "a" else b
     (disk / "best").mkdir()
@@ -616,10 +604,10 @@ def test_files_that_were_moved_by_hand_into_a_new_folder_are_files_of_their_own(
 
 
 @pytest.mark.parametrize("missed", ["made", "renamed", "moved here", "replaced", "removed"])
-def test_a_name_that_a_copy_has_missed_costs_no_more_if_it_has_missed_many(
+def test_cost_per_missed_entry_is_independent_of_their_number(
     a: Path, b: Path, missed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Counted are the entries of the record that are read, and the objects that the bricks look at."""
+    """The cost is the number of journal records read plus the number of objects that the bricks examine."""
     steps = Counter[str]()
     for kind, method in ((DiskChangeJournal, "_parts"), (Brick, "find_and_repair")):
         monkeypatch.setattr(kind, method, counting(steps, getattr(kind, method)))
@@ -660,9 +648,7 @@ def counting(steps: Counter[str], method):
 
 @pytest.mark.parametrize("first", ["write", "heal"])
 @pytest.mark.parametrize("kept", ["e/keep", "e/zzz"])
-def test_a_file_that_a_person_and_the_volume_have_both_moved_is_two_files(
-    a: Path, b: Path, kept: str, first: str
-) -> None:
+def test_file_renamed_on_brick_and_in_volume_becomes_two(a: Path, b: Path, kept: str, first: str) -> None:
     synced(a, b, draft=b"precious")
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/e")
@@ -676,7 +662,7 @@ def test_a_file_that_a_person_and_the_volume_have_both_moved_is_two_files(
     assert healed(a, b, full=True) == {"e/final": b"new", kept: b"precious"}
 
 
-def test_a_file_that_a_person_has_moved_to_a_folder_without_marks_is_a_file_of_its_own(a: Path, b: Path) -> None:
+def test_file_moved_into_clean_brick_directory_becomes_independent(a: Path, b: Path) -> None:
     synced(a, b, draft=b"precious")
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/e")
@@ -689,7 +675,7 @@ def test_a_file_that_a_person_has_moved_to_a_folder_without_marks_is_a_file_of_i
     assert healed(a, b, full=True) == {"final": b"new", "e/keep": b"precious"}
 
 
-def test_of_three_copies_one_has_a_file_at_another_name_and_one_at_none(a: Path, b: Path, c: Path) -> None:
+def test_rename_and_delete_on_different_bricks_keep_both_names(a: Path, b: Path, c: Path) -> None:
     synced(a, b, c, x=b"precious")
     (a / "x").unlink()
     (c / "x").rename(c / "moved")
@@ -697,7 +683,7 @@ def test_of_three_copies_one_has_a_file_at_another_name_and_one_at_none(a: Path,
 
 
 @pytest.mark.parametrize("first", [True, False])
-def test_a_file_that_one_copy_has_written_and_the_other_renamed(a: Path, b: Path, first: bool) -> None:
+def test_write_and_rename_on_different_replicas_merge(a: Path, b: Path, first: bool) -> None:
     synced(a, b, x=b"old")
     writer, renamer = (a, b) if first else (b, a)
     with away(renamer), open_disk_mirror(a, b) as vol:
@@ -714,10 +700,10 @@ def test_a_file_that_one_copy_has_written_and_the_other_renamed(a: Path, b: Path
 
 
 @pytest.mark.parametrize("after", ["the walk has listed it", "the heal has listed it", "the heal has looked at it"])
-def test_a_new_file_that_is_renamed_on_its_disk_stops_no_heal(
+def test_heal_tolerates_concurrent_rename_of_new_brick_file(
     a: Path, b: Path, after: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As a download is when it is complete."""
+    """A download is renamed like this when it completes."""
     synced(a, b, old=b"old")
     (a / "x.part").write_bytes(b"x")
     (a / "y").write_bytes(b"y")

@@ -1,4 +1,4 @@
-"""The disk of another mirror is in the place of a copy."""
+"""A disk of another volume is mounted in place of a replica."""
 
 import errno
 from pathlib import Path
@@ -16,27 +16,27 @@ from volgraph.graph.status import remedies_of
 from volgraph.translators import Afr, Posix, Unify
 
 
-def filled_as(name: str, copies: dict[str, Path], **contents: bytes) -> None:
-    """Files of a mirror with this name."""
-    bricks = [Posix(copy, directory=str(folder)) for copy, folder in copies.items()]
+def create_mirror(name: str, replicas: dict[str, Path], **contents: bytes) -> None:
+    """Create a mirror with this name and these files."""
+    bricks = [Posix(replica, directory=str(folder)) for replica, folder in replicas.items()]
     with volgraph.open_sync(Afr(name, bricks, self_heal_daemon=False)) as vol:
         for path, data in contents.items():
             vol.write_bytes(f"/{path}", data)
 
 
 @pytest.fixture(params=["mirror", "music.old"])
-def taken(request: pytest.FixtureRequest, tmp_path: Path, a: Path, b: Path) -> str:
-    """The disk b of a mirror was replaced by a copy of another one, which may have the same name."""
+def foreign_mirror(request: pytest.FixtureRequest, tmp_path: Path, a: Path, b: Path) -> str:
+    """Replace disk b with a replica of another mirror, and return that mirror's name, which may equal ours."""
     synced(a, b, x=b"ours", y=b"ours alone")
     b.rename(tmp_path / "right")
     b.mkdir()
     (tmp_path / "left").mkdir()
-    filled_as(request.param, {"left": tmp_path / "left", "b": b}, x=b"theirs", song=b"theirs alone")
+    create_mirror(request.param, {"left": tmp_path / "left", "b": b}, x=b"theirs", song=b"theirs alone")
     return request.param
 
 
-def accepted(a: Path, b: Path, join: bool = False) -> None:
-    """As the command does it: the mirror may be down until then."""
+def accept_b(a: Path, b: Path, join: bool = False) -> None:
+    """Accept b as the command does, without waiting for the mirror to be up."""
 
     async def accepting() -> None:
         async with Graph(disk_mirror(a, b, self_heal_daemon=False)) as graph:
@@ -46,25 +46,25 @@ def accepted(a: Path, b: Path, join: bool = False) -> None:
     anyio.run(accepting)
 
 
-def test_it_is_refused_with_whose_it_is_and_what_to_do(taken: str, a: Path, b: Path) -> None:
+def test_accept_refuses_foreign_disk_and_names_its_mirror(foreign_mirror: str, a: Path, b: Path) -> None:
     before = files(a), files(b)
     with pytest.raises(OSError) as refusal:
-        accepted(a, b)
+        accept_b(a, b)
     assert (files(a), files(b)) == before
     assert refusal.value.errno == errno.ENOTEMPTY
     assert refusal.value.strerror.startswith(
-        f"b is not accepted: the disk belongs to another mirror, {taken} (replicas left, b), and has 2 files"
+        f"b is not accepted: the disk belongs to another mirror, {foreign_mirror} (replicas left, b), and has 2 files"
     )
     assert ("accept", "--join", "b") in [each.argv[1:3] + each.argv[-1:] for each in remedies_of(refusal.value)]
     b.rename(b.with_name("theirs"))
     b.mkdir()
-    accepted(a, b)
+    accept_b(a, b)
     assert healed(a, b) == {"x": b"ours", "y": b"ours alone"}
 
 
-@pytest.mark.usefixtures("taken")
-def test_its_files_are_joined_on_purpose(a: Path, b: Path) -> None:
-    accepted(a, b, join=True)
+@pytest.mark.usefixtures("foreign_mirror")
+def test_accept_with_join_merges_foreign_disk(a: Path, b: Path) -> None:
+    accept_b(a, b, join=True)
     assert healed(a, b, full=True) == {
         "x": b"ours",
         "x.conflict-b": b"theirs",
@@ -73,7 +73,7 @@ def test_its_files_are_joined_on_purpose(a: Path, b: Path) -> None:
     }
 
 
-def test_the_disk_of_a_copy_that_was_replaced_long_ago_belongs_here(tmp_path: Path, a: Path, b: Path) -> None:
+def test_formerly_replaced_disk_is_not_treated_as_foreign(tmp_path: Path, a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     b.rename(tmp_path / "old")
     b.mkdir()
@@ -86,7 +86,7 @@ def test_the_disk_of_a_copy_that_was_replaced_long_ago_belongs_here(tmp_path: Pa
     assert common(a, b) == {"x": b"old"}
 
 
-def test_files_that_were_never_in_a_mirror_are_joined(a: Path, b: Path) -> None:
+def test_accept_merges_disk_that_never_was_a_replica(a: Path, b: Path) -> None:
     """A backup without extended attributes is such a disk."""
     synced(a, b, x=b"old")
     b.rename(b.with_suffix(".lost"))
@@ -98,8 +98,8 @@ def test_files_that_were_never_in_a_mirror_are_joined(a: Path, b: Path) -> None:
     assert common(a, b) == {"x": b"old", "y": b"alone"}
 
 
-def test_the_disk_of_another_place_in_a_pool_is_refused(tmp_path: Path) -> None:
-    """Old disks come up at each other's place. To fill one from the mirror would mix the files of both."""
+def test_accept_refuses_disk_of_another_pool_member(tmp_path: Path) -> None:
+    """Two disks are mounted in each other's place. Filling one from the mirror would mix their files."""
     red, blue, black, names = (tmp_path / name for name in ("red", "blue", "black", "names"))
     for folder in (red, blue, black, names):
         folder.mkdir()

@@ -1,4 +1,4 @@
-"""`accept` is killed before the new disk is full, and then the good disk is taken away."""
+"""`accept` is killed while it fills a new disk, and then the source disk goes offline."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from tests.support.status import printed_commands
 SPEC = """
 volume a
   type storage/posix
-  option directory {folder}/a
+  option directory {directory}/a
   option metadata {metadata}
 end-volume
 volume b
   type storage/posix
-  option directory {folder}/b
+  option directory {directory}/b
   option metadata {metadata}
 end-volume
 volume mirror
@@ -44,7 +44,7 @@ def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(params=["xattr", "sidecar"])
 def half_filled(request: pytest.FixtureRequest, tmp_path: Path, a: Path, b: Path, run: Run) -> None:
     """`m.vol`, whose disk b was replaced, and has two whole files and a part of the third."""
-    (tmp_path / "m.vol").write_text(SPEC.format(folder=tmp_path, metadata=request.param))
+    (tmp_path / "m.vol").write_text(SPEC.format(directory=tmp_path, metadata=request.param))
     (tmp_path / "trip").mkdir()
     for name, data in FILES.items():
         (tmp_path / name).write_bytes(data)
@@ -58,16 +58,16 @@ def half_filled(request: pytest.FixtureRequest, tmp_path: Path, a: Path, b: Path
 
 
 @pytest.mark.usefixtures("half_filled")
-def test_it_does_not_serve_alone_and_says_what_to_do(a: Path, b: Path, run: Run) -> None:
+def test_half_filled_disk_refuses_to_serve_alone_with_hints(a: Path, b: Path, run: Run) -> None:
     with away(a):
         for command in (("ls", "m.vol:/trip"), ("heal", "m.vol"), ("accept", "m.vol", "b")):
-            status, said = run(*command)
+            status, output = run(*command)
             assert status == 1
-            assert re.search(r"volgraph forget \S+ a\b", said)
+            assert re.search(r"volgraph forget \S+ a\b", output)
         assert "resync from a is unfinished" in run("ls", "m.vol:/trip")[1]
-        status, said = run("status", "m.vol")
+        status, output = run("status", "m.vol")
         assert status == 1
-        assert printed_commands(said)[-2:] == ["volgraph heal m.vol", "volgraph forget m.vol a"]
+        assert printed_commands(output)[-2:] == ["volgraph heal m.vol", "volgraph forget m.vol a"]
     assert run("heal", "m.vol")[0] == 0
     assert files(b) == files(a) == FILES
     with away(a):
@@ -75,35 +75,35 @@ def test_it_does_not_serve_alone_and_says_what_to_do(a: Path, b: Path, run: Run)
 
 
 @pytest.mark.usefixtures("half_filled")
-def test_what_is_there_can_be_used_once_the_good_disk_is_given_up(tmp_path: Path, a: Path, b: Path, run: Run) -> None:
+def test_half_filled_disk_is_usable_after_forgetting_its_source(tmp_path: Path, a: Path, b: Path, run: Run) -> None:
     shutil.rmtree(a)
     assert run("forget", "m.vol", "a")[0] == 1, "the operator may not know that the other disk is not full"
-    status, said = run("forget", "--anyway", "m.vol", "a")
-    told = [line.split(maxsplit=1)[1] for line in said.splitlines() if line.startswith("incomplete")]
+    status, output = run("forget", "--anyway", "m.vol", "a")
+    incomplete = [line.split(maxsplit=1)[1] for line in output.splitlines() if line.startswith("incomplete")]
 
     assert status == 0
-    assert "warning: b is used as it is" in said
-    # The note that a file is whole follows its bytes. So a kill between the two leaves whole files that are told, too.
-    assert {f"/{name}" for name, data in FILES.items() if files(b)[name] != data} <= set(told)
-    assert "run: volgraph heal --info" in said
-    there = files(b)
+    assert "warning: b is used as it is" in output
+    # A file is recorded as complete after its data is written, so complete files may also be listed.
+    assert {f"/{name}" for name, data in FILES.items() if files(b)[name] != data} <= set(incomplete)
+    assert "run: volgraph heal --info" in output
+    on_b = files(b)
     spec = (tmp_path / "m.vol").read_text()
     (tmp_path / "b.vol").write_text(
         "volume b" + spec.partition("volume b")[2].replace("subvolumes a b", "subvolumes b")
     )
-    refused = {name for name in there if run("cat", f"b.vol:/{name}") != (0, there[name].decode())}
-    assert {name for name, data in FILES.items() if there[name] != data} <= refused
+    refused = {name for name in on_b if run("cat", f"b.vol:/{name}") != (0, on_b[name].decode())}
+    assert {name for name, data in FILES.items() if on_b[name] != data} <= refused
     for name in refused:
         assert f"resolve b.vol:/{name} source=b" in run("heal", "--info", "b.vol")[1]
         assert run("resolve", f"b.vol:/{name}", "source=b")[0] == 0
-        assert run("cat", f"b.vol:/{name}") == (0, there[name].decode())
+        assert run("cat", f"b.vol:/{name}") == (0, on_b[name].decode())
 
 
 @pytest.mark.usefixtures("half_filled")
-def test_a_good_disk_that_was_given_up_by_mistake_brings_everything_back(a: Path, b: Path, run: Run) -> None:
+def test_accepting_forgotten_source_restores_all_files(a: Path, b: Path, run: Run) -> None:
     with away(a):
         assert run("forget", "--anyway", "m.vol", "a")[0] == 0
-    status, said = run("accept", "m.vol", "a")
-    assert (status, "conflict " in said) == (0, False), "a whole file wins over half of it"
+    status, output = run("accept", "m.vol", "a")
+    assert (status, "conflict " in output) == (0, False), "a whole file wins over half of it"
     assert files(a) == files(b)
     assert {name: files(a)[name] for name in FILES} == FILES

@@ -1,5 +1,7 @@
-"""A person moves a folder or its files on one disk, and the old path is used again. No call at that path, and no heal
-of it, reaches what was moved."""
+"""A directory or its files are moved out of band on one brick, and the old path is reused.
+
+No fop or heal at that path may touch the moved files.
+"""
 
 import errno
 import subprocess
@@ -17,7 +19,7 @@ from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.runtime.syscalls import Disk
 
 
-def by_hand(disk, command):
+def run_on_brick(disk, command):
     subprocess.run(["sh", "-ec", command], cwd=disk, check=True)
 
 
@@ -61,12 +63,12 @@ REUSES = soak_except(
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(("successor", "use", "place", "name", "is_running"), REUSES)
-def test_something_else_has_the_name_of_a_moved_folder(a, b, mode, successor, use, place, name, is_running):
+def test_reusing_old_path_leaves_moved_directory_intact(a, b, mode, successor, use, place, name, is_running):
     with opened((a, b), mode) as vol:
         vol.mkdir("/other")
     command = f"mkdir new; mv up/p {place}; {SUCCESSORS[successor]}"
     with ExitStack() as stack:
-        vol = in_use(stack, (a, b), mode, is_running, lambda: by_hand(a.with_name(name), command))
+        vol = in_use(stack, (a, b), mode, is_running, lambda: run_on_brick(a.with_name(name), command))
         with suppress(OSError):  # the path leads elsewhere now, or is in conflict
             USES[use](vol)
         assert files(a.with_name(name) / place) == BEFORE
@@ -76,9 +78,9 @@ def test_something_else_has_the_name_of_a_moved_folder(a, b, mode, successor, us
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_the_new_folder_is_the_one_that_is_used(a, b, mode):
+def test_listing_shows_directory_recreated_at_moved_path(a, b, mode):
     with ExitStack() as stack:
-        vol = in_use(stack, (a, b), mode, False, lambda: by_hand(a, f"mv up/p q; {SUCCESSORS['new directory']}"))
+        vol = in_use(stack, (a, b), mode, False, lambda: run_on_brick(a, f"mv up/p q; {SUCCESSORS['new directory']}"))
         assert sorted(vol.listdir("/up/p")) == (["n"] if mode == "xattr" else ["f", "n", "s"])
 
 
@@ -90,7 +92,7 @@ MOVES = {
     "mv up/p ../out; mkdir up/p": "../out",
     "mkdir -p kept/s; mv up/p/f kept; mv up/p/s/* kept/s; rm -r up": "kept",
 }
-"""With the place of the old files afterwards."""
+"""Each command, and where it leaves the old files."""
 
 
 @pytest.mark.parametrize("first", ["heal", "verify", "read"])
@@ -109,15 +111,15 @@ MOVES = {
         ],
     ),
 )
-def test_a_heal_writes_at_the_path_and_not_into_what_was_moved(a, b, command, name, mode, first):
+def test_heal_writes_at_original_path_not_into_moved_files(a, b, command, name, mode, first):
     disk = a.with_name(name)
     with ExitStack() as stack:
         in_use(stack, (a, b), mode, True, list)
     with away(disk), opened((a, b), mode) as vol:
         change(vol)
-    by_hand(disk, command)
+    run_on_brick(disk, command)
     with opened((a, b), mode) as vol:
-        is_copied = "cp" in command  # the copy is a person's work, and differs from the volume's
+        is_copied = "cp" in command  # an out-of-band copy, which differs from the volume's version
         with pytest.raises(ReplicasDiffer) if is_copied and first == "read" else nullcontext():
             assert first != "read" or vol.read_bytes("/up/p/f") == AFTER["f"]
         report = vol.heal(verify=first == "verify")
@@ -129,8 +131,8 @@ def test_a_heal_writes_at_the_path_and_not_into_what_was_moved(a, b, command, na
     assert AFTER.items() <= common(a / "up/p", b / "up/p").items()
 
 
-def with_a_part_on_b(a, b, mode, monkeypatch):
-    """Its disk ran full in the second write."""
+def leave_partial_files_on_b(a, b, mode, monkeypatch):
+    """Leave partial files on b, whose disk fills up during the second write."""
     write = Disk.pwrite
 
     def pwrite(fd, data, offset):
@@ -150,9 +152,9 @@ def with_a_part_on_b(a, b, mode, monkeypatch):
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_the_copy_of_a_part_is_healed(a, b, mode, monkeypatch):
-    with_a_part_on_b(a, b, mode, monkeypatch)
-    by_hand(b, "mv p ../out; cp -a ../out p")
+def test_out_of_band_copy_of_partial_file_is_healed(a, b, mode, monkeypatch):
+    leave_partial_files_on_b(a, b, mode, monkeypatch)
+    run_on_brick(b, "mv p ../out; cp -a ../out p")
     with opened((a, b), mode) as vol:
         assert vol.heal().clean
     with away(a), opened((a, b), mode) as vol:
@@ -160,9 +162,9 @@ def test_the_copy_of_a_part_is_healed(a, b, mode, monkeypatch):
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_the_empty_file_that_a_heal_has_made_is_not_the_newest_version(a, b, mode, monkeypatch):
-    with_a_part_on_b(a, b, mode, monkeypatch)
-    by_hand(a, "rm -r p")
+def test_empty_heal_placeholder_never_wins_as_newest(a, b, mode, monkeypatch):
+    leave_partial_files_on_b(a, b, mode, monkeypatch)
+    run_on_brick(a, "rm -r p")
     with opened((a, b), mode) as vol:
         assert conflicts(vol.heal(verify=True)) == ["/p/f", "/p/g"]
         assert vol.heal(resolve="newest").clean

@@ -24,7 +24,7 @@ from volgraph.translators.common.missed_changes import ALIKE_NS, CLOCKS_DIFFER_N
     ],
     ids=["unlink", "rename", "rmdir"],
 )
-def test_an_entry_that_only_a_blamed_replica_has_can_be_changed(a, b, change, left):
+def test_entry_only_on_blamed_replica_can_be_changed(a, b, change, left):
     (a / "only-a").write_text("a")
     (a / "dir-a").mkdir()
     (b / "only-b").write_text("b")
@@ -41,7 +41,7 @@ def test_an_entry_that_only_a_blamed_replica_has_can_be_changed(a, b, change, le
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may set capabilities")
-def test_a_file_that_was_renamed_on_one_brick_keeps_its_capability(a, b):
+def test_file_renamed_on_one_brick_keeps_its_capability(a, b):
     with volgraph.open_sync(disk_mirror(a, b)) as vol:
         vol.write_bytes("/ping", b"program")
         vol.setxattr("/ping", "security.capability", struct.pack("<5I", 0x02000001, 1 << 13, 0, 0, 0))
@@ -80,7 +80,7 @@ USES = {
 
 
 @pytest.mark.parametrize("use", USES)
-def test_files_that_differ_only_in_the_middle_are_a_conflict_at_their_first_use(a, b, use):
+def test_files_differing_only_in_middle_conflict_on_first_use(a, b, use):
     put_images(a, b, (b"a", b"b"))
     with volgraph.open_sync(disk_mirror(a, b, self_heal_daemon=False)) as vol:
         with pytest.raises(OSError) as refused:
@@ -90,14 +90,14 @@ def test_files_that_differ_only_in_the_middle_are_a_conflict_at_their_first_use(
     assert [(brick / "image").read_bytes()[END_BYTES:][:1] for brick in (a, b)] == [b"a", b"b"]
 
 
-def test_a_plain_heal_finds_files_that_differ_only_in_the_middle(a, b):
+def test_plain_heal_finds_files_differing_only_in_middle(a, b):
     put_images(a, b, (b"a", b"b"))
     with volgraph.open_sync(disk_mirror(a, b, self_heal_daemon=False)) as vol:
         assert [item.path for item in vol.heal().split_brain] == [b"/image"]
 
 
 @pytest.mark.parametrize("use", [*USES, "heal"])
-def test_equal_files_are_compared_once(a, b, use):
+def test_first_use_clears_unverified_flag_of_equal_files(a, b, use):
     put_images(a, b, (b"=", b"="))
     with volgraph.open_sync(disk_mirror(a, b, self_heal_daemon=False)) as vol:
         USES.get(use, lambda vol: vol.heal())(vol)
@@ -106,7 +106,7 @@ def test_equal_files_are_compared_once(a, b, use):
         assert not any(any(os.getxattr(file, key)) for key in os.listxattr(file) if "unverified" in key)
 
 
-def test_an_edit_on_a_restored_disk_is_kept_although_its_directory_changed_later(a, b, tmp_path):
+def test_edit_on_restored_disk_survives_later_directory_change(a, b, tmp_path):
     with volgraph.open_sync(disk_mirror(a, b)) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/edited", b"v1")

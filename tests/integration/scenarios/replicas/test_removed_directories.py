@@ -1,5 +1,7 @@
-"""A person moves a folder away on a disk, and perhaps puts a copy in its place. What was moved away stays as it is,
-and the volume goes on at the old path, whether or not a program has had it open."""
+"""A directory is moved out of band, and perhaps replaced with a copy.
+
+The moved directory stays unchanged and the old path stays usable, whether or not a client has the volume open.
+"""
 
 import subprocess
 from contextlib import ExitStack, suppress
@@ -21,7 +23,7 @@ from volgraph.translators.cluster.afr.scan import TreeSearch
 from volgraph.translators.storage.posix.disk import handles
 
 
-def take_away(disks, to, leaves_a_copy):
+def move_directory(disks, to, leaves_a_copy):
     for disk in disks:
         (disk / "up/p").rename(to(disk))
         if leaves_a_copy:
@@ -60,10 +62,12 @@ ON_BOTH_REPLICAS_IN_CI = [("ab", outside, True, "xattr"), ("ab", inside, True, "
     ("names", "to", "leaves_a_copy", "mode"),
     with_ci_cases(ON_ONE_REPLICA + ON_BOTH_REPLICAS, ci=ON_ONE_REPLICA_IN_CI + ON_BOTH_REPLICAS_IN_CI),
 )
-def test_what_was_taken_away_is_not_written(a, b, names, to, leaves_a_copy, mode, heals_first, is_running, caplog):
+def test_volume_never_writes_to_directory_moved_out_of_band(
+    a, b, names, to, leaves_a_copy, mode, heals_first, is_running, caplog
+):
     changed = [disk for disk in (a, b) if disk.name in names]
     with ExitStack() as stack:
-        vol = in_use(stack, (a, b), mode, is_running, partial(take_away, changed, to, leaves_a_copy))
+        vol = in_use(stack, (a, b), mode, is_running, partial(move_directory, changed, to, leaves_a_copy))
         assert not heals_first or vol.heal(verify=True).clean
         change(vol)
         assert vol.heal(verify=True).clean
@@ -75,33 +79,33 @@ def test_what_was_taken_away_is_not_written(a, b, names, to, leaves_a_copy, mode
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("name", "ab")
-def test_a_folder_is_copied_with_the_mark_of_a_change(a, b, name, mode):
-    """The mark makes the outcome unknown, so the heal keeps both files, though they are equal."""
+def test_directory_copied_with_dirty_flag_heals_and_stays_writable(a, b, name, mode):
+    """The flag makes the outcome unknown, so the heal keeps both files although they are equal."""
     disk = a.with_name(name)
     with opened((a, b), mode, post_op_delay=60) as vol:
         vol.makedirs("/up/p")
         vol.write_bytes("/up/p/f", b"old")
-        take_away([disk], outside, True)
+        move_directory([disk], outside, True)
         assert vol.heal(verify=True).clean
         vol.write_bytes("/up/p/f", b"new")
     assert files(outside(disk)) == {"f": b"old"}
     assert common(a, b)["up/p/f"] == b"new"
 
 
-@pytest.mark.parametrize("looks", ["at once", "after a write", "by a heal", "never"])
+@pytest.mark.parametrize("detected", ["immediately", "after a write", "by a heal", "never"])
 @pytest.mark.parametrize(
     ("name", "to", "leaves_a_copy", "mode"), with_ci_cases(ON_ONE_REPLICA, ci=ON_ONE_REPLICA_IN_CI)
 )
-def test_each_write_to_an_open_file_is_found_at_its_name_or_refused(a, b, name, to, leaves_a_copy, mode, looks):
+def test_write_to_moved_open_file_reaches_path_or_fails(a, b, name, to, leaves_a_copy, mode, detected):
     written = b""
     with ExitStack() as stack:
         vol = in_use(stack, (a, b), mode, True, list)
         writer, reader = (stack.enter_context(vol.open("/up/p/f", how)) for how in ("ab", "rb"))
-        take_away([a.with_name(name)], to, leaves_a_copy)
+        move_directory([a.with_name(name)], to, leaves_a_copy)
         for row in (b"1", b"2", b"3"):
-            if (row, looks) in ((b"1", "at once"), (b"2", "after a write")):
+            if (row, detected) in ((b"1", "immediately"), (b"2", "after a write")):
                 assert vol.read_bytes("/up/p/f") == BEFORE["f"] + written
-            elif (row, looks) == (b"2", "by a heal"):
+            elif (row, detected) == (b"2", "by a heal"):
                 assert vol.heal(verify=True).clean
             with suppress(ReplicasDiffer):
                 writer.write(row)
@@ -109,17 +113,17 @@ def test_each_write_to_an_open_file_is_found_at_its_name_or_refused(a, b, name, 
         assert reader.pread(5, 0) == BEFORE["f"]
         assert vol.heal(verify=True).clean
     assert common(a, b)["up/p/f"] == BEFORE["f"] + written
-    assert written == b"123" or looks != "never"
+    assert written == b"123" or detected != "never"
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_one_brick_gives_up_more_folders_than_it_keeps_open(a, mode):
+def test_brick_detaches_more_moved_directories_than_its_eviction_limit(a, mode):
     names = [f"p/{number}" for number in range(handles.EVICTED_MAX + 3)]
     with opened([a], mode) as vol:
         for name in names:
             vol.makedirs(f"/up/{name}")
             vol.write_bytes(f"/up/{name}/f", b"old")
-        take_away([a], outside, True)
+        move_directory([a], outside, True)
         for name in names:
             vol.write_bytes(f"/up/{name}/f", b"new")
     assert set(files(outside(a)).values()) == {b"old"}
@@ -128,9 +132,9 @@ def test_one_brick_gives_up_more_folders_than_it_keeps_open(a, mode):
 
 @pytest.mark.parametrize("is_running", [True, False])
 @pytest.mark.parametrize("name", "ab")
-def test_a_folder_that_is_renamed_on_a_disk_with_a_sidecar_is_another_one(a, b, name, is_running):
+def test_directory_renamed_on_sidecar_brick_becomes_independent(a, b, name, is_running):
     with ExitStack() as stack:
-        vol = in_use(stack, (a, b), "sidecar", is_running, partial(take_away, [a.with_name(name)], inside, False))
+        vol = in_use(stack, (a, b), "sidecar", is_running, partial(move_directory, [a.with_name(name)], inside, False))
         change(vol)
         assert vol.heal(verify=True).clean
     assert common(a / "old", b / "old") == BEFORE
@@ -139,10 +143,10 @@ def test_a_folder_that_is_renamed_on_a_disk_with_a_sidecar_is_another_one(a, b, 
 
 @pytest.mark.parametrize("discard", [False, True])
 @pytest.mark.parametrize(("name", "mode"), with_ci_cases(product("ab", MODES), ci=[("a", "xattr"), ("b", "sidecar")]))
-def test_an_edit_of_the_copy_is_a_conflict_that_can_be_decided(a, b, name, mode, discard):
+def test_edit_in_copied_directory_is_a_resolvable_conflict(a, b, name, mode, discard):
     disk = a.with_name(name)
     with ExitStack() as stack:
-        vol = in_use(stack, (a, b), mode, False, partial(take_away, [disk], outside, True))
+        vol = in_use(stack, (a, b), mode, False, partial(move_directory, [disk], outside, True))
         (disk / "up/p/f").write_bytes(b"by hand")
         assert conflicts(vol.heal(verify=True)) == ["/up/p/f"]
         vol.heal(resolve=f"source={name}", discard=discard)
@@ -156,13 +160,13 @@ def test_an_edit_of_the_copy_is_a_conflict_that_can_be_decided(a, b, name, mode,
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(("to", "leaves_a_copy"), [(outside, False), (outside, True), (inside, True)])
-def test_a_caller_that_stands_in_the_folder_goes_on_at_its_path(a, b, mode, to, leaves_a_copy):
-    """As a shell in a mount does: it looks names up in the folder, and never the folder itself."""
+def test_fop_by_parent_gfid_spares_the_moved_directory(a, b, mode, to, leaves_a_copy):
+    """Like a shell in a mount, the client looks up entries of the directory but never the directory itself."""
     with ExitStack() as stack:
         vol = in_use(stack, (a, b), mode, True, list)
         top, call = vol.graph.top, vol._wrapped._caller.making()
         at = Loc(parent=vol._wait(vol._wrapped._find, "/up/p", True).gfid, name=b"f")
-        take_away([a], to, leaves_a_copy)
+        move_directory([a], to, leaves_a_copy)
         vol._wait(top.unlink, Call(), attrs.evolve(at, gfid=vol._wait(top.lookup, call, at).iatt.gfid))
         assert vol.heal(verify=True).clean
     assert files(to(a)) == BEFORE
@@ -171,13 +175,13 @@ def test_a_caller_that_stands_in_the_folder_goes_on_at_its_path(a, b, mode, to, 
 
 @pytest.mark.parametrize("first", ["read", "heal", "verify"])
 @pytest.mark.parametrize("mode", MODES)
-def test_a_folder_leaves_the_only_disk_with_its_latest_files(a, b, mode, first, caplog):
-    """What the other disk has a name for gets its latest bytes. A new file has left the volume."""
+def test_moving_directory_out_of_source_still_heals_existing_files(a, b, mode, first, caplog):
+    """Files that the other replica has an entry for get their latest data. A new file has left the volume."""
     with ExitStack() as stack:
         in_use(stack, (a, b), mode, True, list)
     with away(b), opened((a, b), mode) as vol:
         change(vol)
-    take_away([a], outside, False)
+    move_directory([a], outside, False)
     with opened((a, b), mode) as vol:
         assert first == "read" or vol.heal(verify=first == "verify").clean
         assert vol.read_bytes("/up/p/f") == AFTER["f"]
@@ -189,7 +193,7 @@ def test_a_folder_leaves_the_only_disk_with_its_latest_files(a, b, mode, first, 
     assert files(outside(a)) == AFTER
 
 
-def test_a_walk_that_misses_a_file_takes_no_blame_off_an_old_copy(a, b, c, monkeypatch):
+def test_failed_tree_search_does_not_clear_blame_of_stale_replica(a, b, c, monkeypatch):
     async def nowhere(*args):
         return None
 

@@ -1,5 +1,4 @@
-"""A disk is back whose place another one has taken: its predecessor from a drawer, or the right one, of which only the
-mount point was here."""
+"""A replaced disk returns: either a retired one, or the real one whose empty mount point was accepted."""
 
 import os
 import re
@@ -24,7 +23,7 @@ REPLACED = "trusted.afr.mirror.replaced.volgraph-id"
 
 
 def replace(vol_disks: tuple[Path, Path], disk: Path) -> Path:
-    """Put an empty disk in, and fill it. Returns the old one."""
+    """Replace a disk with an empty one and fill it. Return the old disk."""
     old = disk.rename(disk.with_suffix(".drawer"))
     disk.mkdir()
     with open_disk_mirror(*vol_disks) as vol:
@@ -38,14 +37,14 @@ def first_b(a: Path, b: Path) -> Path:
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/trip")
     synced(a, b, photo=b"old", gone=b"gone", gone_too=b"gone")
-    drawer = replace((a, b), b)
+    retired = replace((a, b), b)
     replace((a, b), a)
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/photo", b"NEW")
         vol.unlink("/gone")
         vol.unlink("/gone_too")
         assert vol.heal(verify=True).clean
-    return drawer
+    return retired
 
 
 def put_back(old: Path, disk: Path) -> None:
@@ -53,7 +52,7 @@ def put_back(old: Path, disk: Path) -> None:
     old.rename(disk)
 
 
-def test_it_is_kept_out_and_the_volume_goes_on_with_the_disk_of_today(a: Path, b: Path, first_b: Path) -> None:
+def test_superseded_disk_is_quarantined_and_volume_stays_available(a: Path, b: Path, first_b: Path) -> None:
     put_back(first_b, b)
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/photo") == b"NEW"
@@ -63,7 +62,7 @@ def test_it_is_kept_out_and_the_volume_goes_on_with_the_disk_of_today(a: Path, b
     assert not [name for name in files(a) if "conflict" in name]
 
 
-def test_it_is_kept_out_at_the_place_of_another_copy_too(a: Path, b: Path, first_b: Path) -> None:
+def test_superseded_disk_in_other_slot_never_serves_stale_data(a: Path, b: Path, first_b: Path) -> None:
     put_back(first_b, a)
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/photo") == b"NEW"
@@ -85,22 +84,20 @@ def command(run: str, a: Path, b: Path) -> Health | None:
     return anyio.run(running)
 
 
-def no_id_of_the_past(disk: Path) -> None:
-    """As an older version leaves it."""
+def remove_tombstones(disk: Path) -> None:
+    """Remove the tombstones, which earlier releases did not write."""
     for key in (REPLACED, REPLACED.replace("replaced", "farewells")):
         os.removexattr(disk, key)
 
 
 @pytest.mark.parametrize("has_the_file", [True, False])
-def test_status_takes_the_disk_of_today_for_the_right_one_though_it_has_fewer_files(
-    a: Path, b: Path, first_b: Path, has_the_file: bool
-) -> None:
-    """Most programs save a file anew: then the disks have only directories in common."""
+def test_status_prefers_current_disk_despite_fewer_files(a: Path, b: Path, first_b: Path, has_the_file: bool) -> None:
+    """Most applications save by rename, after which the disks share only directories."""
     if not has_the_file:
         with open_disk_mirror(a, b) as vol:
-            save_anew(vol, b"NEWEST")
+            save_by_rename(vol, b"NEWEST")
     put_back(first_b, b)
-    no_id_of_the_past(a)
+    remove_tombstones(a)
     health = command("status", a, b)
     assert health is not None
     assert "a has 1 file and b has 3 files; a has the later state" in health.sentence
@@ -112,27 +109,28 @@ def test_status_takes_the_disk_of_today_for_the_right_one_though_it_has_fewer_fi
 def test_no_version_is_lost_whichever_disk_is_accepted(
     a: Path, b: Path, first_b: Path, accepted: str, save: Save | None
 ) -> None:
-    """`save`: a person has edited the photo on the disk of today itself."""
+    """With `save`, the photo is also edited out of band on the current disk."""
     if save is not None:
         save(a / "photo", b"NEWEST")
     newest = files(a)["photo"]
     put_back(first_b, b)
-    no_id_of_the_past(a)
+    remove_tombstones(a)
     command(accepted, a, b)
     found = healed(a, b)
     assert {found["photo"], found[f"photo.conflict-{accepted}"]} == {b"old", newest}
 
 
-# --- a person has accepted a mount point, as if the disk had been replaced -------------------------------------------
+# --- an empty mount point was accepted as a replacement disk ---
 
 
-def save_anew(vol: VolumeSync, data: bytes) -> None:
-    """As most programs do."""
+def save_by_rename(vol: VolumeSync, data: bytes) -> None:
     vol.write_bytes("/saving", data)
     vol.rename("/saving", "/photo")
 
 
-@pytest.fixture(params=[lambda vol, data: vol.write_bytes("/photo", data), save_anew], ids=["in place", "anew"])
+@pytest.fixture(
+    params=[lambda vol, data: vol.write_bytes("/photo", data), save_by_rename], ids=["in place", "by rename"]
+)
 def only_the_old_disk(request: pytest.FixtureRequest, a: Path, b: Path) -> Path:
     """`a` alone has the new photo. Then `b` alone is mounted, with an empty directory at the place of `a`. Returns the
     disk of `a`."""
@@ -145,7 +143,7 @@ def only_the_old_disk(request: pytest.FixtureRequest, a: Path, b: Path) -> Path:
     return disk
 
 
-def test_status_says_first_that_the_disk_may_not_be_mounted(a: Path, b: Path, only_the_old_disk: Path) -> None:
+def test_blank_mount_point_gets_heal_hint_before_accept_hint(a: Path, b: Path, only_the_old_disk: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         health = vol.health("m.vol")
         warnings = vol._portal.call(absences, vol.graph.nodes)
@@ -156,7 +154,7 @@ def test_status_says_first_that_the_disk_may_not_be_mounted(a: Path, b: Path, on
     assert healed(a, b) == {"photo": b"NEW"}
 
 
-def test_the_newer_file_wins_though_the_mount_point_was_accepted(a: Path, b: Path, only_the_old_disk: Path) -> None:
+def test_newer_file_wins_after_mount_point_was_accepted(a: Path, b: Path, only_the_old_disk: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="a").clean
         vol.write_bytes("/later", b"made meanwhile")
@@ -166,7 +164,7 @@ def test_the_newer_file_wins_though_the_mount_point_was_accepted(a: Path, b: Pat
     assert common(a, b) == {"photo": b"NEW", "gone": b"gone", "later": b"made meanwhile"}
 
 
-def test_both_versions_are_kept_if_each_disk_has_changed_the_file(a: Path, b: Path, only_the_old_disk: Path) -> None:
+def test_file_changed_on_both_disks_keeps_both_versions(a: Path, b: Path, only_the_old_disk: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="a").clean
         vol.write_bytes("/photo", b"today's")
@@ -178,10 +176,10 @@ def test_both_versions_are_kept_if_each_disk_has_changed_the_file(a: Path, b: Pa
 
 @pytest.mark.parametrize("changed", [False, True], ids=["removed", "changed and removed"])
 @pytest.mark.parametrize("as_whole", [False, True], ids=["by name", "renamed before"])
-def test_what_was_removed_before_the_replacement_comes_back_alike(
+def test_superseded_disk_resurrects_deleted_files_and_trees_alike(
     a: Path, b: Path, changed: bool, as_whole: bool
 ) -> None:
-    """An album is no husk: a photo in it is back as one beside it is."""
+    """Files in a removed directory come back just like a file that was removed alone."""
     with open_disk_mirror(a, b) as vol:
         vol.makedirs("/album/inner")
     photos = ("single", "album/one", "album/two", "album/inner/three")
@@ -206,8 +204,8 @@ def test_what_was_removed_before_the_replacement_comes_back_alike(
 
 
 @pytest.mark.parametrize("other", ["server", "disk"])
-def test_a_second_machine_does_not_throw_the_first_one_out(tmp_path: Path, run: Run, other: str) -> None:
-    """Beside another disk of this machine, a new name is only a new name."""
+def test_accept_refuses_to_displace_replica_of_another_machine(tmp_path: Path, run: Run, other: str) -> None:
+    """If the other replica is local, no second machine is involved, so the new name is accepted."""
     brick = "volume {0}\n  type storage/posix\n  option directory {0}\nend-volume\n"
     for name in ("laptop", "desk", "a", "served"):
         (tmp_path / name).mkdir()
@@ -218,11 +216,11 @@ def test_a_second_machine_does_not_throw_the_first_one_out(tmp_path: Path, run: 
             top = f"volume mirror\n  type cluster/afr\n  subvolumes {name} a\nend-volume\n"
             (tmp_path / f"{name}.vol").write_text(brick.format(name) + a + top)
         assert run("mkdir", f"{laptop}:/d")[0] == 0
-        status, told = run("accept", desk, "desk")
+        status, output = run("accept", desk, "desk")
         assert status == (other == "server")
         if status:
-            assert "called laptop" in told
-            assert re.search(r"volgraph accept --anyway \S+ desk\b", told)
+            assert "called laptop" in output
+            assert re.search(r"volgraph accept --anyway \S+ desk\b", output)
             assert run("status", "--check", laptop)[0] == 0
             assert run("accept", "--anyway", desk, "desk")[0] == 0
     assert (tmp_path / "desk/d").is_dir()

@@ -1,5 +1,7 @@
-"""A disk is restored from a backup, perhaps more than once, or an old one is put back. What a person has edited there
-since is kept, and what merely is an older state is not."""
+"""A disk is restored from a backup, perhaps repeatedly, or an old disk is put back.
+
+Out-of-band edits made on it since then are kept. Merely outdated versions are not.
+"""
 
 import os
 import random
@@ -21,42 +23,42 @@ from volgraph.translators.common.missed_changes import ALIKE_NS, CLOCKS_DIFFER_N
 CLEARLY_LATER_NS = CLOCKS_DIFFER_NS + ALIKE_NS
 
 
-def saved(disk: Path) -> Path:
-    """A backup of a disk."""
+def back_up(disk: Path) -> Path:
+    """Back up a disk, and return the backup's path."""
     backup = disk.with_suffix(".backup")
     subprocess.run(["cp", "-a", disk, backup], check=True)
     return backup
 
 
-def restored(backup: Path, disk: Path) -> None:
+def restore(backup: Path, disk: Path) -> None:
     shutil.rmtree(disk)
     subprocess.run(["cp", "-a", backup, disk], check=True)
 
 
-def test_a_file_that_was_moved_before_and_after_the_restore_has_one_place(a: Path, b: Path) -> None:
-    """The record says of the disk only what it missed since it was put in."""
+def test_file_renamed_before_and_after_restore_is_not_duplicated(a: Path, b: Path) -> None:
+    """The journal holds only what the disk has missed since the restore."""
     synced(a, b, x=b"old")
-    backup = saved(b)
+    backup = back_up(b)
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         vol.rename("/x", "/d/x")
         vol.write_bytes("/x", b"another")
-    restored(backup, b)
+    restore(backup, b)
     with open_disk_mirror(a, b) as vol:
         vol.rename("/d/x", "/y")
-    restored(backup, b)
+    restore(backup, b)
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
     assert common(a, b) == {"d/": b"", "x": b"another", "y": b"old"}
 
 
-def test_a_file_that_was_written_before_and_after_the_restore_has_one_version(a: Path, b: Path) -> None:
+def test_file_written_before_and_after_restore_has_no_conflict(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
-    backup = saved(b)
+    backup = back_up(b)
     synced(a, b, x=b"longer than before")
-    restored(backup, b)
+    restore(backup, b)
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
     with open_disk_mirror(a, b) as vol:
@@ -65,14 +67,14 @@ def test_a_file_that_was_written_before_and_after_the_restore_has_one_version(a:
     assert common(a, b) == {"d/x": b"new"}
 
 
-def test_one_backup_can_be_restored_again_and_again(a: Path, b: Path) -> None:
-    """Its old versions are no edits of a person, the second time either."""
+def test_same_backup_can_be_restored_repeatedly(a: Path, b: Path) -> None:
+    """Its outdated versions never count as out-of-band edits."""
     synced(a, b, x=b"old")
-    backup = saved(b)
+    backup = back_up(b)
     for data in (b"new", b"newer", b"newest"):
         with open_disk_mirror(a, b) as vol:
             vol.write_bytes("/x", data)
-        restored(backup, b)
+        restore(backup, b)
         with open_disk_mirror(a, b) as vol:
             assert ("rolled-back", "b") in findings(vol.health())
             assert vol.heal(accept="b").clean
@@ -80,9 +82,9 @@ def test_one_backup_can_be_restored_again_and_again(a: Path, b: Path) -> None:
 
 
 @pytest.mark.parametrize("returns", ["as a backup", "after its successor"])
-def test_an_old_disk_leaves_nothing_beside_files_that_were_saved_anew_since(a: Path, b: Path, returns: str) -> None:
+def test_files_replaced_since_backup_get_no_conflict_copy(a: Path, b: Path, returns: str) -> None:
     def save(text: bytes) -> None:
-        """As most programs do."""
+        """Save by rename, as most applications do."""
         with open_disk_mirror(a, b) as vol:
             vol.write_bytes("/d/saving", text)
             vol.rename("/d/saving", "/d/x")
@@ -91,7 +93,7 @@ def test_an_old_disk_leaves_nothing_beside_files_that_were_saved_anew_since(a: P
         vol.mkdir("/d")
         vol.write_bytes("/d/edited", b"old")
     save(b"first")
-    backup = saved(b)
+    backup = back_up(b)
     save(b"second")
     if returns == "after its successor":
         shutil.rmtree(b)
@@ -99,7 +101,7 @@ def test_an_old_disk_leaves_nothing_beside_files_that_were_saved_anew_since(a: P
         with open_disk_mirror(a, b) as vol:
             assert vol.heal(accept="b").clean
         save(b"third")
-    restored(backup, b)
+    restore(backup, b)
     edited = b / "d/edited"
     edited.write_bytes(b"by a person")
     os.utime(edited, (time.time() + 60, time.time() + 60))
@@ -112,12 +114,12 @@ def test_an_old_disk_leaves_nothing_beside_files_that_were_saved_anew_since(a: P
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_moves_and_restores_in_any_order_make_no_conflict(a: Path, b: Path, seed: int) -> None:
+def test_random_renames_and_restores_cause_no_conflict(a: Path, b: Path, seed: int) -> None:
     rng = random.Random(seed)
     synced(a, b, x=b"old")
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
-    backup = saved(b)
+    backup = back_up(b)
     for number in range(12):
         with open_disk_mirror(a, b) as vol:
             there = sorted(name for name in files(a) if not name.endswith("/"))
@@ -128,7 +130,7 @@ def test_moves_and_restores_in_any_order_make_no_conflict(a: Path, b: Path, seed
                 vol.rename(f"/{old}", f"/{new}")
                 vol.write_bytes(f"/{old}", b"%d" % number)
         if rng.random() < 0.5:
-            restored(backup, b)
+            restore(backup, b)
         if rng.random() < 0.4:
             with open_disk_mirror(a, b) as vol:
                 before = files(a)
@@ -137,7 +139,7 @@ def test_moves_and_restores_in_any_order_make_no_conflict(a: Path, b: Path, seed
             assert common(a, b) == before
 
 
-def test_a_disk_that_was_forgotten_leaves_only_edits_beside(a: Path, b: Path) -> None:
+def test_forgotten_disk_leaves_conflict_copies_only_for_edits(a: Path, b: Path) -> None:
     synced(a, b, edited=b"old", changed=b"old", saved=b"old", same=b"same")
     with away(b):
         with open_disk_mirror(a, b) as vol:
@@ -155,7 +157,7 @@ def test_a_disk_that_was_forgotten_leaves_only_edits_beside(a: Path, b: Path) ->
 
 
 def put_back(old: Path, disk: Path) -> None:
-    """The old disk itself: the kernel's times on it are those of its own days."""
+    """Put back the old disk itself, which keeps its original ctimes."""
     shutil.rmtree(disk)
     old.rename(disk)
 
@@ -165,21 +167,19 @@ USED = "trusted.afr.mirror.used.volgraph-id"
 
 @pytest.mark.parametrize("save", SAVING)
 @pytest.mark.parametrize("returns", ["as a backup", "as a backup of an older version", "itself"])
-def test_an_edit_on_an_old_disk_is_kept_though_the_volume_has_changed_the_file_later(
-    a: Path, b: Path, returns: str, save: Save
-) -> None:
+def test_edit_on_old_disk_survives_later_volume_write(a: Path, b: Path, returns: str, save: Save) -> None:
     old = {"edited": b"old", "changed": b"old, too", "saved": b"the same"}
     synced(a, b, **old)
     if returns == "itself":
         b.rename(backup := b.with_suffix(".backup"))
         subprocess.run(["cp", "-a", backup, b], check=True)
     else:
-        backup = saved(b)
+        backup = back_up(b)
         advance_file_clock(CLEARLY_LATER_NS)  # a backup is older than the disk on which it is restored
     synced(a, b, another=b"makes the backup an old one")
     if returns == "as a backup of an older version":
         os.removexattr(backup, USED)
-    (put_back if returns == "itself" else restored)(backup, b)
+    (put_back if returns == "itself" else restore)(backup, b)
     save(b / "edited", b"by a person")
     with open_disk_mirror(a, b) as vol:
         for name in ("edited", "changed"):
@@ -196,12 +196,12 @@ def test_an_edit_on_an_old_disk_is_kept_though_the_volume_has_changed_the_file_l
     }
 
 
-def test_a_file_that_is_restored_after_its_handle_is_not_an_edit(a: Path, b: Path) -> None:
+def test_file_restored_after_its_handle_is_not_an_edit(a: Path, b: Path) -> None:
     synced(a, b, changed=b"old")
-    backup = saved(b)
+    backup = back_up(b)
     advance_file_clock(CLEARLY_LATER_NS)
     synced(a, b, changed=b"today's")
-    restored(backup, b)
+    restore(backup, b)
     advance_file_clock()
     (b / "changed").chmod((b / "changed").stat().st_mode)  # as if cp had linked it last
     (b / "added").write_bytes(b"modifies the directory")
@@ -210,8 +210,8 @@ def test_a_file_that_is_restored_after_its_handle_is_not_an_edit(a: Path, b: Pat
     assert common(a, b) == {"added": b"modifies the directory", "changed": b"today's"}
 
 
-def test_an_edit_with_an_old_time_is_kept_from_a_disk_that_was_not_copied(a: Path, b: Path) -> None:
-    """`cp -p` writes into the file, and gives it the time of the other one."""
+def test_backdated_edit_on_original_old_disk_is_saved(a: Path, b: Path) -> None:
+    """`cp -p` overwrites the file and gives it the mtime of the source."""
     synced(a, b, x=b"old", y=b"old")
     b.rename(old := b.with_suffix(".old"))
     subprocess.run(["cp", "-a", old, b], check=True)
@@ -239,7 +239,7 @@ COPYING = {
 
 
 @pytest.mark.parametrize("tool", COPYING)
-def test_an_edit_with_an_old_time_is_kept_from_a_disk_that_was_restored_by_copying(a: Path, b: Path, tool: str) -> None:
+def test_backdated_edit_on_disk_restored_by_copying_is_saved(a: Path, b: Path, tool: str) -> None:
     if shutil.which(tool) is None:
         pytest.skip(f"there is no {tool} here")
     with open_disk_mirror(a, b) as vol:
@@ -247,7 +247,7 @@ def test_an_edit_with_an_old_time_is_kept_from_a_disk_that_was_restored_by_copyi
             vol.mkdir(folder)
             for name in "xyz":
                 vol.write_bytes(f"{folder}/{name}", b"old")
-    backup = saved(b)
+    backup = back_up(b)
     synced(a, b, another=b"makes the backup an old one")
     shutil.rmtree(b)
     subprocess.run([word.format(old=backup, new=b) for word in COPYING[tool]], check=True)
@@ -272,36 +272,36 @@ def test_an_edit_with_an_old_time_is_kept_from_a_disk_that_was_restored_by_copyi
 
 
 @pytest.mark.parametrize("touched", [5, 10])
-def test_a_disk_of_which_most_files_were_touched_after_it_was_restored_leaves_nothing_beside(
+def test_ctime_change_on_most_restored_files_creates_no_conflict_copies(
     a: Path, b: Path, touched: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Such as by `chmod -R`."""
+    """`chmod -R` has this effect."""
     monkeypatch.setattr(outdated, "MANY", 4)
     names = [f"f{number}" for number in range(10)]
     synced(a, b, **dict.fromkeys(names, b"old"))
-    backup = saved(b)
+    backup = back_up(b)
     synced(a, b, **dict.fromkeys(names, b"new"))
-    restored(backup, b)
+    restore(backup, b)
     advance_file_clock()
     for name in names[:touched]:
         (b / name).chmod(0o600)
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="b").clean
-    beside = names[:touched] if touched == 5 else []
-    assert common(a, b) == dict.fromkeys(names, b"new") | {f"{name}.conflict-b": b"old" for name in beside}
+    conflict_copies = names[:touched] if touched == 5 else []
+    assert common(a, b) == dict.fromkeys(names, b"new") | {f"{name}.conflict-b": b"old" for name in conflict_copies}
 
 
-@pytest.mark.parametrize("anew", [False, True])
-def test_what_the_volume_wrote_on_a_restored_disk_alone_is_kept(a: Path, b: Path, anew: bool) -> None:
-    """The other copy was away, so nobody could tell that this one was old."""
+@pytest.mark.parametrize("by_rename", [False, True])
+def test_volume_write_to_restored_disk_alone_is_saved(a: Path, b: Path, by_rename: bool) -> None:
+    """The other replica was offline, so the rollback could not be detected."""
     synced(a, b, x=b"old", y=b"old")
-    backup = saved(b)
+    backup = back_up(b)
     for number in range(5):
         synced(a, b, y=b"%d" % number)
-    restored(backup, b)
+    restore(backup, b)
     with away(a), open_disk_mirror(a, b) as vol:
-        vol.write_bytes("/saving" if anew else "/x", b"a day's work")
-        if anew:
+        vol.write_bytes("/saving" if by_rename else "/x", b"a day's work")
+        if by_rename:
             vol.rename("/saving", "/x")
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"today's")
@@ -309,16 +309,15 @@ def test_what_the_volume_wrote_on_a_restored_disk_alone_is_kept(a: Path, b: Path
     assert common(a, b) == {"x": b"today's", "x.conflict-b": b"a day's work", "y": b"4"}
 
 
-@pytest.mark.parametrize("knows", ["the times", "the last comparison", "nothing"])
-def test_a_backup_without_xattrs_leaves_little_beside(a: Path, b: Path, knows: str) -> None:
-    """Nothing tells which disk it is. But the other one has on record what it missed, and the copies may remember how
-    they were when a heal last compared them."""
+@pytest.mark.parametrize("evidence", ["mtimes", "baselines", "nothing"])
+def test_mtimes_or_baselines_reduce_conflicts_for_backup_without_xattrs(a: Path, b: Path, evidence: str) -> None:
+    """The disk has no identity, but the other replica has journaled what it missed, and baselines may exist."""
     synced(a, b, changed=b"old", saved=b"old, too", same=b"same", edited=b"old")
-    if knows == "the last comparison":
-        advance_file_clock(QUIESCENT_NS)  # of a file that has just been written nothing is remembered
+    if evidence == "baselines":
+        advance_file_clock(QUIESCENT_NS)  # a freshly written file gets no baseline
         with open_disk_mirror(a, b) as vol:
             assert vol.heal(verify=True).clean
-    backup = saved(b)
+    backup = back_up(b)
     shutil.rmtree(b)
     advance_file_clock(CLEARLY_LATER_NS)
     with open_disk_mirror(a, b) as vol:
@@ -326,7 +325,7 @@ def test_a_backup_without_xattrs_leaves_little_beside(a: Path, b: Path, knows: s
         vol.write_bytes("/edited", b"new")
         vol.write_bytes("/saving", b"new, too")
         vol.rename("/saving", "/saved")
-    times = ["--preserve=timestamps"] if knows == "the times" else []
+    times = ["--preserve=timestamps"] if evidence == "mtimes" else []
     subprocess.run(["cp", "-r", "--no-preserve=xattr", *times, backup, b], check=True)
     (b / "edited").write_bytes(b"by a person")
     with open_disk_mirror(a, b) as vol:
@@ -334,20 +333,22 @@ def test_a_backup_without_xattrs_leaves_little_beside(a: Path, b: Path, knows: s
     found = common(a, b)
     now = {"changed": b"new", "saved": b"new, too", "same": b"same", "edited": b"new"}
     assert found.items() >= {**now, "edited.conflict-b": b"by a person"}.items()
-    beside = {"the times": 0, "the last comparison": 1, "nothing": 2}
-    assert len(found) == 5 + beside[knows]
+    conflict_copies = {"mtimes": 0, "baselines": 1, "nothing": 2}
+    assert len(found) == 5 + conflict_copies[evidence]
 
 
 @pytest.mark.parametrize("looked_up", [False, True])
-def test_a_backup_without_xattrs_and_times_never_hides_what_the_volume_has(a: Path, b: Path, looked_up: bool) -> None:
-    """The mirror went on meanwhile, so nothing is on record that the disk has missed. `looked_up`: a program reads the
-    files before the heal comes to them."""
+def test_backup_without_xattrs_or_mtimes_never_shadows_current_files(a: Path, b: Path, looked_up: bool) -> None:
+    """Both replicas were online for the changes, so the journal has nothing for this disk.
+
+    With `looked_up`, a client reads the files before the heal reaches them.
+    """
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         vol.symlink("same", "/d/link")
     old = {"d/f": b"old", "d/longer": b"longer than now", "d/kind": b"a file", "d/same": b"same"}
     synced(a, b, **old)
-    backup = saved(b)
+    backup = back_up(b)
     now = {"d/f": b"now", "d/longer": b"longer", "d/same": b"same"}
     with open_disk_mirror(a, b) as vol:
         for name, data in now.items():
@@ -369,20 +370,20 @@ def test_a_backup_without_xattrs_and_times_never_hides_what_the_volume_has(a: Pa
         assert vol.stat("/d/same").st_mode & 0o777 == 0o640
         assert vol.readlink("/d/link") == "f"
     found = common(a, b)
-    beside = {f"{name}.conflict-b": old[name] for name in ("d/f", "d/longer", "d/kind")}
+    conflict_copies = {f"{name}.conflict-b": old[name] for name in ("d/f", "d/longer", "d/kind")}
     links = {"d/link": now["d/f"], "d/link.conflict-b": now["d/same"]}
-    assert found == {**links, "d/kind/": b"", **now, **beside}
+    assert found == {**links, "d/kind/": b"", **now, **conflict_copies}
 
 
-def test_an_edit_with_an_old_time_is_kept_though_a_folder_was_renamed_on_the_restored_disk(a: Path, b: Path) -> None:
-    """The repair of the folder's handle changes the time by which the edit is told."""
+def test_backdated_edit_survives_directory_rename_on_restored_disk(a: Path, b: Path) -> None:
+    """Repairing the directory's handle changes the time that is used to detect the edit."""
     with open_disk_mirror(a, b) as vol:
         vol.makedirs("/x/album")
         vol.mkdir("/docs")
         vol.write_bytes("/docs/f", b"old")
-    backup = saved(b)
+    backup = back_up(b)
     synced(a, b, other=b"new")
-    restored(backup, b)
+    restore(backup, b)
     advance_file_clock()
     (b / "docs/f").write_bytes(b"my edit")
     os.utime(b / "docs/f", (10**9, 10**9))
@@ -393,11 +394,11 @@ def test_an_edit_with_an_old_time_is_kept_though_a_folder_was_renamed_on_the_res
     assert b"my edit" in common(a, b).values()
 
 
-def test_a_rename_that_an_accept_undoes_is_told(a: Path, b: Path) -> None:
+def test_accept_reports_old_name_of_renamed_file(a: Path, b: Path) -> None:
     synced(a, b, x=b"old")
-    backup = saved(b)
+    backup = back_up(b)
     with open_disk_mirror(a, b) as vol:
         vol.rename("/x", "/y")
-    restored(backup, b)
+    restore(backup, b)
     with open_disk_mirror(a, b) as vol:
         assert "y: its name on b was x" in [item.reason for item in vol.heal(accept="b").healed]

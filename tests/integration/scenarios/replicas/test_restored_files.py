@@ -1,5 +1,7 @@
-"""Single files or folders are restored on one disk, with their attributes. The backup was made while another disk was
-away, so they blame that disk, which has long been healed."""
+"""Single files or directories are restored on one brick, with their xattrs.
+
+The backup was made during an outage, so their changelog blames a replica that has long been healed.
+"""
 
 import errno
 import os
@@ -17,7 +19,7 @@ YESTERDAY = time.time() - 86400
 LONGER, SAME_SIZE = b"of today", b"today!"  # compared with the backup
 
 
-def backup_while_away(first: Path, *others: Path) -> Path:
+def backup_during_outage(first: Path, *others: Path) -> Path:
     with open_disk_mirror(first, *others) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/x", b"first")
@@ -30,27 +32,27 @@ def backup_while_away(first: Path, *others: Path) -> Path:
     return first.with_suffix(".backup")
 
 
-def anew(backup: Path, disk: Path) -> None:
+def restore_as_new_files(backup: Path, disk: Path) -> None:
     shutil.rmtree(disk / "d")
     subprocess.run(["cp", "-a", backup, disk / "d"], check=True)
 
 
-def over_the_old_ones(backup: Path, disk: Path) -> None:
+def restore_in_place(backup: Path, disk: Path) -> None:
     subprocess.run(["cp", "-a", f"{backup}/.", disk / "d"], check=True)
 
 
-def require_marks_on(path: Path) -> None:
+def require_changelog_xattrs(path: Path) -> None:
     if not any(key.startswith("trusted.afr.") for key in os.listxattr(path)):
-        pytest.skip("the marks are in a sidecar, and so not in the backup of a file")
+        pytest.skip("the changelog is in a sidecar, and so not in the backup of a file")
 
 
-@pytest.mark.parametrize("restore", [anew, over_the_old_ones])
+@pytest.mark.parametrize("restore", [restore_as_new_files, restore_in_place])
 @pytest.mark.parametrize(("today", "copies"), [soak(LONGER, 2), (SAME_SIZE, 2), (LONGER, 3), soak(SAME_SIZE, 3)])
 @pytest.mark.parametrize("reads_first", [False, True])
-def test_the_work_of_today_is_not_overwritten(a, b, c, restore, today, copies, reads_first) -> None:
+def test_restored_changelog_does_not_overwrite_newer_data(a, b, c, restore, today, copies, reads_first) -> None:
     disks = (a, b, c)[:copies]
-    backup = backup_while_away(*disks)
-    require_marks_on(backup / "x")
+    backup = backup_during_outage(*disks)
+    require_changelog_xattrs(backup / "x")
     with open_disk_mirror(*disks) as vol:
         vol.write_bytes("/d/x", today)
         vol.write_bytes("/d/new", b"new")
@@ -66,18 +68,18 @@ def test_the_work_of_today_is_not_overwritten(a, b, c, restore, today, copies, r
     assert healed(*disks, resolve="source=b") == {"d/x": today, "d/x.conflict-a": b"backup", **rest}
 
 
-def test_a_file_with_the_same_bytes_is_no_conflict(a: Path, b: Path) -> None:
-    backup = backup_while_away(a, b)
+def test_restored_file_with_identical_data_is_no_conflict(a: Path, b: Path) -> None:
+    backup = backup_during_outage(a, b)
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/d/x", b"backup")
-    anew(backup, a)
+    restore_as_new_files(backup, a)
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/d/x") == b"backup"
     assert healed(a, b, full=True) == {"d/x": b"backup", "d/y": b"made meanwhile"}
 
 
-def test_a_true_mark_counts_although_the_time_was_set_back(a: Path, b: Path) -> None:
-    """As `cp -p` of an old file does."""
+def test_genuine_blame_wins_despite_older_mtime(a: Path, b: Path) -> None:
+    """`cp -p` of an old file sets such an mtime."""
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"first")
     with away(b), open_disk_mirror(a, b) as vol:

@@ -1,4 +1,4 @@
-"""A mirror below a features/shard never makes a file of a first block alone."""
+"""A mirror below features/shard never treats a first block as the whole file."""
 
 import volgraph
 from tests.support.mirrors import disk_mirror
@@ -13,15 +13,15 @@ def opened(*disks):
     return volgraph.open_sync(Shard("blocks", [mirror], shard_block_size=1024))
 
 
-def test_a_conflict_is_decided_only_if_the_loser_may_go(a, b):
+def test_resolving_sharded_file_conflict_requires_discard(a, b):
     with opened(a, b) as vol:
         vol.write_bytes("/long", DATA)
         vol.write_bytes("/short", b"..")
-    for there, gone in ((a, b), (b, a)):
-        with away(gone), opened(a, b) as vol:
+    for online, offline in ((a, b), (b, a)):
+        with away(offline), opened(a, b) as vol:
             for path in ("/long", "/short"):
                 with vol.open(path, "r+b") as file:
-                    file.write(there.name.encode())
+                    file.write(online.name.encode())
     with opened(a, b) as vol:
         (left,) = vol.heal(resolve="source=a").split_brain
         assert "--discard" in left.reason
@@ -29,7 +29,7 @@ def test_a_conflict_is_decided_only_if_the_loser_may_go(a, b):
         assert {vol.read_bytes(name) for name in vol.listdir("/")} == {b"a" + DATA[1:], b"a.", b"b."}
 
 
-def test_a_file_that_a_person_has_renamed_is_whole_at_both_names(a, b):
+def test_sharded_file_renamed_on_brick_is_complete_at_both_names(a, b):
     with opened(a, b) as vol:
         vol.write_bytes("/f", DATA)
     (a / "f").rename(a / "g")
@@ -38,12 +38,12 @@ def test_a_file_that_a_person_has_renamed_is_whole_at_both_names(a, b):
         assert vol.read_bytes("/f") == vol.read_bytes("/g") == DATA
 
 
-def test_two_files_are_not_equal_by_their_first_blocks(a, b):
+def test_sharded_files_with_equal_first_blocks_still_conflict(a, b):
     with opened(a, b) as vol:
         vol.write_bytes("/first", DATA)
-    for there, gone in ((a, b), (b, a)):
-        with away(gone), opened(a, b) as vol:
-            vol.write_bytes("/f", DATA + there.name.encode())
+    for online, offline in ((a, b), (b, a)):
+        with away(offline), opened(a, b) as vol:
+            vol.write_bytes("/f", DATA + online.name.encode())
     with opened(a, b) as vol:
         assert vol.heal().split_brain
         assert vol.heal(resolve="source=a").clean

@@ -1,4 +1,4 @@
-"""A disk is back with an old version of a long file. Short programs use the mirror; then the good disk is lost."""
+"""A replica returns with a stale large file. Short-lived clients use the mirror, and then the source is lost."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ with volgraph.open_sync(sys.argv[1]) as vol:
 OLD, NEW = b"old " * 10_000_000, b"new " * 10_000_000
 
 
-def test_they_leave_the_old_version_whole(tmp_path: Path, a: Path, b: Path) -> None:
+def test_short_lived_clients_leave_no_half_healed_file(tmp_path: Path, a: Path, b: Path) -> None:
     (tmp_path / "film").write_bytes(OLD)
     (tmp_path / "m.vol").write_text(mirror_volfile(a, b))
     assert command("cp", "film", "m.vol:/", cwd=tmp_path).returncode == 0

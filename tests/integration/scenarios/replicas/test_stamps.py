@@ -55,7 +55,7 @@ def contents_after_heal(folder: Path) -> list[bytes]:
         return [vol.read_bytes(f"/{name}") for name in vol.listdir("/")]
 
 
-def test_a_write_to_a_brick_without_its_mirror_is_an_edit(tmp_path: Path) -> None:
+def test_write_to_brick_opened_without_mirror_counts_as_edit(tmp_path: Path) -> None:
     write_and_take_a_offline(tmp_path)
     with opened(tmp_path) as vol:
         vol.unlink("/f")
@@ -65,7 +65,7 @@ def test_a_write_to_a_brick_without_its_mirror_is_an_edit(tmp_path: Path) -> Non
     assert contents_after_heal(tmp_path) == [b"v1+edit"]
 
 
-def test_the_journal_of_a_rolled_back_brick_does_not_destroy_a_later_write(tmp_path: Path) -> None:
+def test_rolled_back_journal_does_not_destroy_later_write(tmp_path: Path) -> None:
     write_and_take_a_offline(tmp_path)
     with opened(tmp_path) as vol, vol.open("/f", "ab") as file:
         file.write(b"+v2")
