@@ -1,4 +1,4 @@
-"""`connect` and `connect_sync`: volumes without a `with`, in whatever loop runs, and what forks and pickles say."""
+"""`connect` and `connect_sync`: volumes without a `with`, in any event loop, and across forks and pickling."""
 
 import ast
 import asyncio
@@ -28,10 +28,10 @@ pytestmark = pytest.mark.anyio
 ONE = "volume m\n  type storage/memory\nend-volume\n"
 
 
-def mirror_below(folder: Path) -> Afr:
+def mirror_below(directory: Path) -> Afr:
     for name in "ab":
-        (folder / name).mkdir(exist_ok=True)
-    return disk_mirror(folder / "a", folder / "b")
+        (directory / name).mkdir(exist_ok=True)
+    return disk_mirror(directory / "a", directory / "b")
 
 
 def threads() -> list[str]:
@@ -39,8 +39,8 @@ def threads() -> list[str]:
 
 
 @pytest.mark.both_loops
-async def test_another_event_loop_is_told_which_volume_it_may_use(tmp_path: Path) -> None:
-    """It would wait for ever for an answer that wakes a task of the first loop."""
+async def test_use_from_another_event_loop_raises_edeadlk(tmp_path: Path) -> None:
+    """Otherwise the call would wait forever for a reply that wakes a task of the first loop."""
     vol = await volgraph.connect(mirror_below(tmp_path))
     await vol.write_bytes("/f", b"text")
     file = await vol.open("/f")
@@ -54,7 +54,7 @@ async def test_another_event_loop_is_told_which_volume_it_may_use(tmp_path: Path
 
 
 @pytest.mark.both_loops
-async def test_a_volume_is_opened_by_one_task_and_closed_by_another(tmp_path: Path, anyio_backend: str) -> None:
+async def test_volume_can_be_closed_by_another_task(tmp_path: Path, anyio_backend: str) -> None:
     opened: list[volgraph.Volume] = []
 
     async def start() -> None:
@@ -80,7 +80,7 @@ async def test_a_volume_is_opened_by_one_task_and_closed_by_another(tmp_path: Pa
         assert await vol.read_bytes("/f") == b"text"
 
 
-async def test_a_cell_that_runs_twice_works_on_the_disks_that_are_open(tmp_path: Path, anyio_backend: str) -> None:
+async def test_repeated_connect_shares_the_open_graph(tmp_path: Path, anyio_backend: str) -> None:
     vol = None
     for number in range(3):
         vol = await volgraph.connect(mirror_below(tmp_path))
@@ -96,20 +96,20 @@ async def test_a_cell_that_runs_twice_works_on_the_disks_that_are_open(tmp_path:
 CELL = """
 vol = await volgraph.connect(spec)
 await vol.write_bytes(f"/{len(await vol.listdir('/'))}", b"")
-told.append(sorted(await vol.listdir("/")))
+listings.append(sorted(await vol.listdir("/")))
 """
 
 
-async def test_a_cell_of_a_notebook_runs_in_its_loop_as_often_as_one_likes(tmp_path: Path, anyio_backend: str) -> None:
+async def test_notebook_cell_with_connect_can_be_rerun(tmp_path: Path, anyio_backend: str) -> None:
     (tmp_path / "a").mkdir()
-    told: list[list[str]] = []
+    listings: list[list[str]] = []
     spec = f"volume a\n  type storage/posix\n  option directory {tmp_path}/a\nend-volume\n"
-    names: dict[str, Any] = {"volgraph": volgraph, "spec": spec, "told": told}
+    names: dict[str, Any] = {"volgraph": volgraph, "spec": spec, "listings": listings}
     for _ in range(3):
         await eval(compile(CELL, "cell", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
     await names["vol"].aclose()
 
-    assert told == [["0"], ["0", "1"], ["0", "1", "2"]]
+    assert listings == [["0"], ["0", "1"], ["0", "1", "2"]]
 
 
 async def test_shared_disks_are_closed_with_the_last_volume(tmp_path: Path, anyio_backend: str) -> None:
@@ -127,7 +127,7 @@ async def test_shared_disks_are_closed_with_the_last_volume(tmp_path: Path, anyi
     assert caught.value.errno == errno.EBUSY
 
 
-async def test_a_file_keeps_its_disks_open(tmp_path: Path, anyio_backend: str) -> None:
+async def test_open_file_keeps_its_graph_alive(tmp_path: Path, anyio_backend: str) -> None:
     file = await (await volgraph.connect(mirror_below(tmp_path))).open("/f", "w")
     other = await volgraph.connect(mirror_below(tmp_path))
     await other.aclose()
@@ -140,7 +140,7 @@ async def test_a_file_keeps_its_disks_open(tmp_path: Path, anyio_backend: str) -
 
 
 @pytest.mark.both_loops
-async def test_many_tasks_connect_at_once(tmp_path: Path, anyio_backend: str) -> None:
+async def test_concurrent_tasks_can_connect_to_same_disks(tmp_path: Path, anyio_backend: str) -> None:
     async def use(number: int) -> None:
         vol = await volgraph.connect(mirror_below(tmp_path))
         await vol.write_bytes(f"/{number}", b"")
@@ -153,7 +153,7 @@ async def test_many_tasks_connect_at_once(tmp_path: Path, anyio_backend: str) ->
     assert len([name for name in os.listdir(tmp_path / "a") if name != ".glusterfs"]) == 10
 
 
-async def test_memory_is_new_each_time(anyio_backend: str) -> None:
+async def test_memory_volumes_are_not_shared_between_connects(anyio_backend: str) -> None:
     one, two = await volgraph.connect(ONE), await volgraph.connect(ONE)
     await one.write_bytes("/f", b"")
 
@@ -162,7 +162,7 @@ async def test_memory_is_new_each_time(anyio_backend: str) -> None:
     await two.aclose()
 
 
-async def test_what_cannot_be_opened_is_an_error_and_leaves_nothing(tmp_path: Path, anyio_backend: str) -> None:
+async def test_failed_connect_raises_and_leaks_no_graph(tmp_path: Path, anyio_backend: str) -> None:
     with pytest.raises(FileNotFoundError):
         await volgraph.connect("/no/such.vol")
     with pytest.raises(SpecError):
@@ -178,7 +178,7 @@ async def test_what_cannot_be_opened_is_an_error_and_leaves_nothing(tmp_path: Pa
 
 
 @pytest.mark.both_loops
-async def test_a_connect_that_is_cancelled_leaves_nothing(anyio_backend: str) -> None:
+async def test_cancelled_connect_leaks_no_graph(anyio_backend: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent, anyio.move_on_after(0.05) as scope:
         port = silent.getsockname()[1]
         await volgraph.connect(
@@ -191,7 +191,7 @@ async def test_a_connect_that_is_cancelled_leaves_nothing(anyio_backend: str) ->
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_the_end_of_the_loop_closes_what_is_open(tmp_path: Path, backend: str) -> None:
+def test_event_loop_exit_closes_open_volumes(tmp_path: Path, backend: str) -> None:
     async def main() -> None:
         vol = await volgraph.connect(mirror_below(tmp_path))
         await vol.write_bytes("/f", b"text")
@@ -205,7 +205,7 @@ def test_the_end_of_the_loop_closes_what_is_open(tmp_path: Path, backend: str) -
 # --- without a loop --------------------------------------------------------------------------------------------------
 
 
-def test_connect_sync_works_in_a_running_loop_and_shares_its_disks(tmp_path: Path) -> None:
+def test_connect_sync_works_inside_running_event_loop(tmp_path: Path) -> None:
     async def cell() -> bytes:
         vol = volgraph.connect_sync(mirror_below(tmp_path))
         vol.write_bytes("/f", b"text")
@@ -218,7 +218,7 @@ def test_connect_sync_works_in_a_running_loop_and_shares_its_disks(tmp_path: Pat
     assert not threads()
 
 
-async def test_a_connected_volume_may_stand_in_a_with(anyio_backend: str) -> None:
+async def test_connected_volume_is_a_context_manager(anyio_backend: str) -> None:
     with volgraph.connect_sync(Memory("m")) as blocking:
         blocking.write_bytes("/f", b"text")
     async with await volgraph.connect(Memory("m")) as vol:
@@ -231,8 +231,8 @@ async def test_a_connected_volume_may_stand_in_a_with(anyio_backend: str) -> Non
         volgraph.Volume("mirror.vol")  # type: ignore[arg-type]
 
 
-def test_a_call_during_which_the_volume_is_closed_says_so() -> None:
-    """Whatever it was waiting for: here the connection to another process, which ended with the volume."""
+def test_call_interrupted_by_close_reports_closed_volume() -> None:
+    """This holds whatever the call waited for: here, a connection that closed with the volume."""
     vol = volgraph.connect_sync(Memory("m"))
     vol.close()
     error = vol._wrapped._caller.explained(OSError(errno.ENOTCONN, "pid-1: the graph is closed"))
@@ -240,13 +240,13 @@ def test_a_call_during_which_the_volume_is_closed_says_so() -> None:
     assert error.strerror == "the volume is closed: open it again"
 
 
-def test_a_spec_below_the_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spec_path_expands_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "m.vol").write_text(ONE)
     volgraph.connect_sync("~/m.vol").close()
 
 
-def test_another_spec_for_the_same_disks_is_told_what_differs(tmp_path: Path) -> None:
+def test_different_spec_for_open_disks_reports_the_difference(tmp_path: Path) -> None:
     """As when a cell of a notebook is run again after the spec was edited."""
     vol = volgraph.connect_sync(mirror_below(tmp_path))
     edited = mirror_below(tmp_path)
@@ -261,7 +261,7 @@ def test_another_spec_for_the_same_disks_is_told_what_differs(tmp_path: Path) ->
     vol.close()
 
 
-def test_a_closed_volume_can_be_closed_again_and_says_what_to_do() -> None:
+def test_close_is_idempotent_and_later_calls_raise_enotconn() -> None:
     vol = volgraph.connect_sync(Memory("m"))
     vol.close()
     vol.close()
@@ -274,7 +274,7 @@ def test_a_closed_volume_can_be_closed_again_and_says_what_to_do() -> None:
 
 @pytest.mark.both_loops
 @pytest.mark.anyio
-async def test_a_program_connects_while_the_last_volume_on_the_same_disks_closes(tmp_path: Path) -> None:
+async def test_connect_succeeds_while_previous_volume_is_closing(tmp_path: Path) -> None:
     first = await volgraph.connect(mirror_below(tmp_path))
     await first.write_bytes("/f", b"x")
     async with anyio.create_task_group() as group:
@@ -285,7 +285,7 @@ async def test_a_program_connects_while_the_last_volume_on_the_same_disks_closes
     await second.aclose()
 
 
-def test_threads_connect_at_once(tmp_path: Path) -> None:
+def test_concurrent_threads_can_open_same_disks(tmp_path: Path) -> None:
     def use(number: int) -> None:
         with volgraph.open_sync(mirror_below(tmp_path)) as vol:
             vol.write_bytes(f"/{number}", b"")
@@ -301,14 +301,16 @@ def test_threads_connect_at_once(tmp_path: Path) -> None:
     assert not threads()
 
 
-def run(code: str, folder: Path) -> str:
+def run(code: str, directory: Path) -> str:
     quiet = "-Wignore:This process:DeprecationWarning"  # Python 3.12 warns of any fork beside threads
-    done = subprocess.run([sys.executable, quiet, "-c", code], cwd=folder, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [sys.executable, quiet, "-c", code], cwd=directory, capture_output=True, text=True, timeout=60
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout + done.stderr
 
 
-def test_what_is_open_when_the_process_ends_is_written_and_closed(tmp_path: Path) -> None:
+def test_process_exit_flushes_and_closes_open_files(tmp_path: Path) -> None:
     mirror_below(tmp_path)
     code = """
 import volgraph, os
@@ -332,7 +334,7 @@ from volgraph.translators import Posix
 def brick():
     return Posix("a", directory=os.path.abspath("a"))
 
-def told(use):
+def attempt(use):
     try:
         print("no error", use(), flush=True)
     except OSError as error:
@@ -340,21 +342,21 @@ def told(use):
 """
 
 
-def test_a_forked_process_is_told_and_harms_nothing(tmp_path: Path) -> None:
-    """It leaves the `with` of its parent, and comes to its own end. What it opens itself is its parent's volume."""
+def test_forked_child_cannot_use_or_damage_inherited_volume(tmp_path: Path) -> None:
+    """The child leaves its parent's `with` block and exits. A volume that it opens itself attaches to the parent."""
     mirror_below(tmp_path)
     code = """
 with volgraph.open_sync(brick()) as vol, vol.open("/f", "w+") as file:
     file.write(b"text")
     pid = os.fork()
     if not pid:
-        told(lambda: vol.listdir("/"))
-        told(lambda: file.read())
-        told(lambda: volgraph.connect_sync(brick()).read_bytes("/f"))
+        attempt(lambda: vol.listdir("/"))
+        attempt(lambda: file.read())
+        attempt(lambda: volgraph.connect_sync(brick()).read_bytes("/f"))
     else:
         os.waitpid(pid, 0)
 if pid:
-    told(lambda: volgraph.connect_sync(brick()).read_bytes("/f"))
+    attempt(lambda: volgraph.connect_sync(brick()).read_bytes("/f"))
 """
     lines = run(FORK + code, tmp_path).splitlines()
 
@@ -362,13 +364,13 @@ if pid:
     assert lines[2:] == ["no error b'text'"] * 2
 
 
-def test_a_forked_process_is_told_by_an_async_volume_too(tmp_path: Path) -> None:
+def test_forked_child_cannot_use_inherited_async_volume(tmp_path: Path) -> None:
     code = """
 async def main():
     vol = await volgraph.connect(volgraph.translators.Memory("m"))
     pid = os.fork()
     if not pid:
-        told(lambda: vol.listdir("/").send(None))
+        attempt(lambda: vol.listdir("/").send(None))
         os._exit(0)
     os.waitpid(pid, 0)
     await vol.aclose()
@@ -378,7 +380,7 @@ asyncio.run(main())
     assert "a volume cannot be used in a forked process" in run(FORK + code, tmp_path)
 
 
-async def test_volumes_and_files_cannot_be_pickled_and_say_what_to_send(anyio_backend: str) -> None:
+async def test_pickling_volume_or_file_fails_with_hint(anyio_backend: str) -> None:
     async with volgraph.open(Memory("m")) as vol, vol.open("/f", "w") as file:
         with volgraph.open_sync(Memory("m")) as blocking, blocking.open("/f", "w") as raw:
             for thing in (vol, file, blocking, raw):

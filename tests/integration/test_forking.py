@@ -15,10 +15,10 @@ SLOW = "import time\ntime.sleep(0.1)\nwhole = True\n"
     ("importer", "module"),
     [("volgraph.opening", "imported_by_volgraph"), ("program", "volgraph.imported_by_a_program")],
 )
-def test_a_forked_process_has_whole_modules(
+def test_fork_waits_for_import_in_another_thread(
     importer: str, module: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would wait for ever for the lock of a half-made one: the thread that makes it is not there."""
+    """Otherwise the child would wait forever for the lock of a module whose importing thread no longer exists."""
     import volgraph
 
     (tmp_path / f"{module.rpartition('.')[2]}.py").write_text(SLOW)

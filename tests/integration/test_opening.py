@@ -28,22 +28,22 @@ TWO = ONE + "volume n\n  type storage/memory\nend-volume\n"
 
 
 @attrs.define(eq=False)
-class Slow(Translator):
-    """A leaf that says up, down or nothing, when the test wants it."""
+class ScriptedLeaf(Translator):
+    """A leaf that reports up, down with a reason, or nothing."""
 
     children_allowed = (0, 0)
     leaf_capabilities = EVERYTHING
-    says: str = volgraph.option(kinds.text, default="nothing")
+    reports: str = volgraph.option(kinds.text, default="nothing")
 
     def notify(self, event: Event) -> None:
         if isinstance(event, ParentUp):
-            if self.says == "up":
+            if self.reports == "up":
                 self.rise(ChildUp(self))
-            elif self.says != "nothing":
-                self.rise(ChildDown(self, self.says))
+            elif self.reports != "nothing":
+                self.rise(ChildDown(self, self.reports))
 
 
-async def test_a_path_a_spec_and_a_translator_open_alike(tmp_path: Path, anyio_backend: str) -> None:
+async def test_open_accepts_path_spec_or_translator(tmp_path: Path, anyio_backend: str) -> None:
     (tmp_path / "one.vol").write_text(ONE)
     (tmp_path / "one.yaml").write_text(volgraph.parse(ONE).to_yaml())
     path = tmp_path / "one.vol"
@@ -54,7 +54,7 @@ async def test_a_path_a_spec_and_a_translator_open_alike(tmp_path: Path, anyio_b
             assert (vol.graph.top.name, await vol.listdir("/")) == ("m", ["f"])
 
 
-async def test_a_spec_opens_any_number_of_times_and_a_translator_once(anyio_backend: str) -> None:
+async def test_spec_can_be_reopened_but_translator_cannot(anyio_backend: str) -> None:
     spec, node = volgraph.parse(ONE), Memory("m")
     async with volgraph.open(spec), volgraph.open(spec):
         pass
@@ -67,7 +67,7 @@ async def test_a_spec_opens_any_number_of_times_and_a_translator_once(anyio_back
     assert caught.value.errno == errno.EBUSY
 
 
-async def test_top_params_types_and_dialect_reach_the_spec(anyio_backend: str) -> None:
+async def test_open_honours_top_and_types_arguments(anyio_backend: str) -> None:
     class Mine(Translator):
         pass
 
@@ -78,7 +78,7 @@ async def test_top_params_types_and_dialect_reach_the_spec(anyio_backend: str) -
         assert isinstance(vol.graph.top, Mine)
 
 
-async def test_params_fill_a_spec_that_is_loaded(tmp_path: Path, anyio_backend: str) -> None:
+async def test_open_substitutes_params_into_spec(tmp_path: Path, anyio_backend: str) -> None:
     (tmp_path / "p.vol").write_text("volume m\n  type storage/memory\n  option size-limit ${size}\nend-volume\n")
     for size in ("1MB", 1 << 20):
         async with volgraph.open(tmp_path / "p.vol", params={"size": size}) as vol:
@@ -88,14 +88,14 @@ async def test_params_fill_a_spec_that_is_loaded(tmp_path: Path, anyio_backend: 
             pass
 
 
-async def test_a_caller_s_own_error_comes_out_as_it_is(anyio_backend: str) -> None:
+async def test_exception_in_with_block_propagates_unwrapped(anyio_backend: str) -> None:
     with pytest.raises(KeyError):
         async with volgraph.open(Memory("m")):
             raise KeyError("mine")
 
 
 @pytest.mark.both_loops
-async def test_a_time_limit_around_a_volume_ends_it_in_order(anyio_backend: str) -> None:
+async def test_cancellation_closes_open_files(anyio_backend: str) -> None:
     with anyio.CancelScope() as scope:
         async with volgraph.open(Memory("m")) as vol:
             file = await vol.open("/f", "wb")
@@ -107,19 +107,19 @@ async def test_a_time_limit_around_a_volume_ends_it_in_order(anyio_backend: str)
 
 
 @pytest.mark.both_loops
-async def test_open_returns_when_every_child_has_spoken_and_goes_on_without_one_that_is_down(
+async def test_open_does_not_wait_for_child_reported_down(
     anyio_backend: str,
 ) -> None:
-    top = Afr("mirror", (Memory("near"), Slow("far", says="no route")), known_children=False)
+    top = Afr("mirror", (Memory("near"), ScriptedLeaf("far", reports="no route")), known_children=False)
     with anyio.fail_after(HANG_SECONDS):
         async with volgraph.open(top, wait=3600) as vol:
             await vol.write_bytes("/f", b"one copy")
             assert vol.status().children[1].reason == "no route"
 
 
-async def test_a_new_mirror_opens_only_with_every_child_and_says_which_one_is_missing(anyio_backend: str) -> None:
+async def test_new_mirror_needs_every_child_and_names_missing_one(anyio_backend: str) -> None:
     with pytest.raises(OSError) as caught:
-        async with volgraph.open(Afr("mirror", (Memory("near"), Slow("far", says="no route")))):
+        async with volgraph.open(Afr("mirror", (Memory("near"), ScriptedLeaf("far", reports="no route")))):
             pass
 
     assert caught.value.errno == errno.ENOTCONN
@@ -127,8 +127,10 @@ async def test_a_new_mirror_opens_only_with_every_child_and_says_which_one_is_mi
     assert "far: no route" in str(caught.value)
 
 
-async def test_a_top_that_is_down_is_an_error_that_names_each_cause(anyio_backend: str) -> None:
-    top = Afr("mirror", (Slow("a", says="no such directory"), Slow("b", says="connection refused")))
+async def test_open_of_down_volume_names_each_cause(anyio_backend: str) -> None:
+    top = Afr(
+        "mirror", (ScriptedLeaf("a", reports="no such directory"), ScriptedLeaf("b", reports="connection refused"))
+    )
     with pytest.raises(OSError) as caught:
         async with volgraph.open(top, wait=60):
             pass
@@ -139,29 +141,29 @@ async def test_a_top_that_is_down_is_an_error_that_names_each_cause(anyio_backen
     assert "b: connection refused" in str(caught.value)
 
 
-async def test_silence_is_waited_for_and_then_named(anyio_backend: str) -> None:
+async def test_open_times_out_naming_silent_nodes(anyio_backend: str) -> None:
     with pytest.raises(OSError, match=r"quiet, top: no reply in 0\.01 s") as caught:
-        async with volgraph.open(PassThrough("top", (Slow("quiet"),)), wait=0.01):
+        async with volgraph.open(PassThrough("top", (ScriptedLeaf("quiet"),)), wait=0.01):
             pass
 
     assert caught.value.errno == errno.ENOTCONN
 
 
-async def test_nodes_made_in_python_are_checked_as_a_spec_is(anyio_backend: str) -> None:
+async def test_python_stack_with_wrong_child_count_is_refused(anyio_backend: str) -> None:
     with pytest.raises(SpecError, match="does not take 2 children"):
         async with volgraph.open(PassThrough("top", (Memory("a"), Memory("b")))):
             pass
 
 
-async def test_nodes_made_in_python_have_names_of_their_own(anyio_backend: str) -> None:
+async def test_python_stack_with_duplicate_names_is_refused(anyio_backend: str) -> None:
     child = Memory("a")
-    for children, told in (((Memory("a"), Memory("a")), "several nodes are called 'a'"), ((child, child), "twice")):
-        with pytest.raises(SpecError, match=told):
+    for children, message in (((Memory("a"), Memory("a")), "several nodes are called 'a'"), ((child, child), "twice")):
+        with pytest.raises(SpecError, match=message):
             async with volgraph.open(Afr("mirror", children)):
                 pass
 
 
-async def test_a_volume_without_copies_has_nothing_to_decide(anyio_backend: str) -> None:
+async def test_resolve_and_accept_are_refused_without_a_mirror(anyio_backend: str) -> None:
     async with volgraph.open(Memory("m")) as vol:
         with pytest.raises(OSError, match="no mirror") as caught:
             await vol.heal(resolve="newest")
@@ -174,7 +176,7 @@ async def test_a_volume_without_copies_has_nothing_to_decide(anyio_backend: str)
             pass
 
 
-async def test_a_missing_spec_is_an_error_with_its_name(anyio_backend: str) -> None:
+async def test_missing_spec_error_has_its_file_name(anyio_backend: str) -> None:
     with pytest.raises(FileNotFoundError) as caught:
         async with volgraph.open("/no/such.vol"):
             pass
@@ -183,7 +185,7 @@ async def test_a_missing_spec_is_an_error_with_its_name(anyio_backend: str) -> N
 
 
 async def test_status_shows_the_graph_with_each_state(anyio_backend: str) -> None:
-    top = Afr("mirror", (Memory("a"), Slow("b", says="away")), known_children=False)
+    top = Afr("mirror", (Memory("a"), ScriptedLeaf("b", reports="away")), known_children=False)
     async with volgraph.open(top) as vol:
         status = vol.status()
 
@@ -193,12 +195,12 @@ async def test_status_shows_the_graph_with_each_state(anyio_backend: str) -> Non
 
 def test_importing_the_package_loads_no_translator_and_no_event_loop() -> None:
     code = "import sys, volgraph; print([m for m in ('anyio', 'attrs', 'volgraph.graph') if m in sys.modules])"
-    answer = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
 
-    assert answer.stdout.strip() == "[]"
+    assert done.stdout.strip() == "[]"
 
 
-def test_every_public_name_is_there() -> None:
+def test_every_exported_name_resolves() -> None:
     for module in (volgraph, volgraph.translators):
         for name in module.__all__:
             assert getattr(module, name) is not None
@@ -209,17 +211,17 @@ def test_every_public_name_is_there() -> None:
     assert os.path.basename(volgraph.__file__) == "__init__.py"
 
 
-async def test_a_translator_without_a_name_is_refused_at_once() -> None:
+async def test_translator_without_name_raises_type_error() -> None:
     with pytest.raises(TypeError, match="first argument of PassThrough is its name"):
         PassThrough(Memory("m"))  # type: ignore[arg-type]
 
 
-def test_a_with_that_lacks_its_async_is_told_what_to_write() -> None:
+def test_sync_with_on_open_suggests_open_sync() -> None:
     with pytest.raises(TypeError, match=r"write `with volgraph.open_sync\(...\)`"), volgraph.open(Memory("m")):  # type: ignore[attr-defined]
         pass
 
 
-async def test_what_is_taken_for_a_volume_says_how_to_get_one(anyio_backend: str) -> None:
+async def test_unentered_context_manager_suggests_connect(anyio_backend: str) -> None:
     with pytest.raises(AttributeError, match=r"no 'listdir' here: .*`vol = volgraph.connect_sync\(...\)`"):
         volgraph.open_sync(Memory("m")).listdir("/")
     with pytest.raises(AttributeError, match=r"no 'listdir' here: .*`vol = await volgraph.connect\(...\)`"):
@@ -228,7 +230,7 @@ async def test_what_is_taken_for_a_volume_says_how_to_get_one(anyio_backend: str
         await volgraph.open(Memory("m"))
 
 
-async def test_an_async_file_says_that_it_has_bytes_only(anyio_backend: str) -> None:
+async def test_async_file_refuses_text_with_hint(anyio_backend: str) -> None:
     async with volgraph.open(Memory("m")) as vol:
         with pytest.raises(ValueError, match="async files are binary"):
             vol.open("/f", "wt")
@@ -243,7 +245,7 @@ async def test_an_async_file_says_that_it_has_bytes_only(anyio_backend: str) -> 
             assert (await file.tell(), await file.read()) == (3, b"")
 
 
-async def test_two_bricks_with_one_directory_are_a_mistake_of_the_spec(anyio_backend: str, tmp_path: Path) -> None:
+async def test_bricks_sharing_a_directory_are_refused(anyio_backend: str, tmp_path: Path) -> None:
     bricks = [Posix(name, directory=str(tmp_path)) for name in "ab"]
     with pytest.raises(OSError, match=f"the directory {tmp_path} of brick 'b' is that of brick 'a'") as caught:
         async with volgraph.open(Afr("mirror", bricks)):
@@ -251,10 +253,10 @@ async def test_two_bricks_with_one_directory_are_a_mistake_of_the_spec(anyio_bac
     assert caught.value.errno == errno.EINVAL
 
 
-async def test_a_copy_that_is_kept_out_is_named_when_the_volume_is_opened(
+async def test_open_warns_about_quarantined_replica(
     anyio_backend: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """An empty folder, where a disk was mounted, looks like a copy that is there."""
+    """An empty mount point looks like an online replica."""
     for name in "ab":
         (tmp_path / name).mkdir()
     async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b")) as vol:
@@ -271,14 +273,14 @@ async def test_a_copy_that_is_kept_out_is_named_when_the_volume_is_opened(
 
 
 @pytest.mark.parametrize(("names", "codes"), [("a", ["offline", "may-have-files"]), ("ac", ["offline"])])
-async def test_a_copy_that_is_away_is_named_when_the_volume_is_opened(
-    names: str, codes: list[str], caplog: pytest.LogCaptureFixture
-) -> None:
-    """Two copies of three have all changes: each change needs two."""
-    here = [Memory(name) for name in names]
-    async with volgraph.open(Afr("mirror", [*here, Slow("b", says="no disk")], known_children=False)) as vol:
+async def test_open_warns_about_offline_replica(names: str, codes: list[str], caplog: pytest.LogCaptureFixture) -> None:
+    """Two of three replicas have all changes, because each change needs two."""
+    online = [Memory(name) for name in names]
+    async with volgraph.open(
+        Afr("mirror", [*online, ScriptedLeaf("b", reports="no disk")], known_children=False)
+    ) as vol:
         at_first = await absences(vol.graph.nodes)
-        if len(here) > 1:
+        if len(online) > 1:
             await vol.mkdir("/d")
         problems = await absences(vol.graph.nodes)
 
@@ -287,10 +289,9 @@ async def test_a_copy_that_is_away_is_named_when_the_volume_is_opened(
     assert "no disk" in caplog.text
 
 
-async def test_a_copy_that_keeps_silent_is_named_when_the_volume_is_opened(caplog: pytest.LogCaptureFixture) -> None:
-    """Such as that of a server that hangs."""
-    here = [Memory(name) for name in "ac"]
-    async with volgraph.open(Afr("mirror", [*here, Slow("b")], known_children=False), wait=0.05):
+async def test_open_warns_about_unresponsive_replica(caplog: pytest.LogCaptureFixture) -> None:
+    online = [Memory(name) for name in "ac"]
+    async with volgraph.open(Afr("mirror", [*online, ScriptedLeaf("b")], known_children=False), wait=0.05):
         pass
 
     assert [message.splitlines()[0] for message in caplog.messages] == ["mirror works without b: no reply yet"]

@@ -1,4 +1,4 @@
-"""A program that says how long it waits gets a volume whose servers start meanwhile."""
+"""With an explicit `wait`, opening a volume succeeds if its servers start within that time."""
 
 import re
 import threading
@@ -25,7 +25,7 @@ def far(name="far"):
 
 
 def seconds_to_open(backend, source, **waiting):
-    """How long it takes to open a volume, of which the server starts later. Raises the error of `open`."""
+    """Open a volume whose server starts late. Return the time taken, and the error if there was one."""
 
     async def main():
         network = SimNetwork(1)
@@ -52,7 +52,7 @@ def seconds_to_open(backend, source, **waiting):
 
 
 @both_backends
-def test_it_is_open_as_soon_as_the_server_runs(backend):
+def test_open_returns_as_soon_as_server_starts(backend):
     took, error = seconds_to_open(backend, far(), wait=30)
 
     assert error is None
@@ -60,7 +60,7 @@ def test_it_is_open_as_soon_as_the_server_runs(backend):
 
 
 @both_backends
-def test_in_the_end_the_error_names_the_cause(backend):
+def test_open_timeout_names_the_cause(backend):
     took, error = seconds_to_open(backend, far(), wait=4)
 
     assert took == pytest.approx(4, abs=0.1)
@@ -68,7 +68,7 @@ def test_in_the_end_the_error_names_the_cause(backend):
 
 
 @both_backends
-def test_a_program_that_does_not_say_how_long_is_told_at_once(backend):
+def test_open_without_wait_fails_immediately(backend):
     took, error = seconds_to_open(backend, far())
 
     assert took < 1
@@ -76,7 +76,7 @@ def test_a_program_that_does_not_say_how_long_is_told_at_once(backend):
 
 
 @both_backends
-def test_a_mirror_that_is_up_without_the_server_does_not_wait_for_it(backend):
+def test_available_mirror_does_not_wait_for_missing_server(backend):
     took, error = seconds_to_open(backend, Afr("mirror", [Memory("near"), far()], known_children=False), wait=30)
 
     assert error is None
@@ -84,7 +84,7 @@ def test_a_mirror_that_is_up_without_the_server_does_not_wait_for_it(backend):
 
 
 @both_backends
-def test_a_server_that_starts_and_lets_nobody_in_ends_the_wait(backend):
+def test_refused_handshake_ends_the_wait(backend):
     stranger = Client("far", remote_host="server", remote_port=PORT, remote_subvolume="another")
     took, error = seconds_to_open(backend, stranger, wait=30)
 
@@ -103,9 +103,9 @@ end-volume
 
 @pytest.fixture
 def port_of_a_late_server(free_tcp_port, tmp_path, monkeypatch):
-    """A server begins to listen there when a client has been refused."""
+    """A port on which a server starts to listen once a client has been refused."""
     (tmp_path / "net.vol").write_text(SPEC.format(port=free_tcp_port))
-    refused, over, connect = threading.Event(), threading.Event(), Sockets.connect
+    refused, finished, connect = threading.Event(), threading.Event(), Sockets.connect
 
     async def connect_and_notify(*args):
         try:
@@ -127,16 +127,16 @@ def port_of_a_late_server(free_tcp_port, tmp_path, monkeypatch):
             volume_filename=str(tmp_path / "net.vol"),
         )
         with volgraph.open_sync(server):
-            over.wait()
+            finished.wait()
 
     thread = threading.Thread(target=serve)
     thread.start()
     yield free_tcp_port
-    over.set()
+    finished.set()
     thread.join()
 
 
-def test_fsspec_waits(port_of_a_late_server, tmp_path):
+def test_fsspec_waits_for_late_server(port_of_a_late_server, tmp_path):
     fs = fsspec.filesystem("volgraph", spec=str(tmp_path / "net.vol"), wait=30)
     try:
         assert fs.ls("/") == []
@@ -144,17 +144,17 @@ def test_fsspec_waits(port_of_a_late_server, tmp_path):
         fs.close()
 
 
-def test_a_spec_is_also_fetched_from_a_server_that_starts(port_of_a_late_server):
+def test_spec_fetch_waits_for_late_server(port_of_a_late_server):
     with volgraph.open_sync(f"gluster://127.0.0.1:{port_of_a_late_server}/any", wait=30) as volume:
         assert volume.listdir("/") == []
 
 
 @pytest.mark.parametrize("command", ["ls", "status"])
-def test_a_command_waits_if_it_is_told_how_long(port_of_a_late_server, tmp_path, command, capsys):
+def test_command_with_wait_option_waits_for_late_server(port_of_a_late_server, tmp_path, command, capsys):
     assert main([command, "--wait", "30", str(tmp_path / "net.vol")]) == 0
 
 
-def test_a_command_that_is_not_told_how_long_says_at_once_that_nobody_listens(free_tcp_port, tmp_path, capsys):
+def test_command_without_wait_option_reports_connection_refused(free_tcp_port, tmp_path, capsys):
     (tmp_path / "net.vol").write_text(SPEC.format(port=free_tcp_port))
 
     assert main(["ls", str(tmp_path / "net.vol")]) == 1

@@ -31,8 +31,8 @@ KEY = "trusted.afr.mirror.versions.volgraph-id"
 REVIEW_NOTICE = "1 conflict copy awaits review"
 
 
-def mirror_on(folder: Path, *names: str) -> Afr:
-    return disk_mirror(*(folder / name for name in names or "ab"), self_heal_daemon=False)
+def mirror_on(directory: Path, *names: str) -> Afr:
+    return disk_mirror(*(directory / name for name in names or "ab"), self_heal_daemon=False)
 
 
 def put(path: Path, text: str) -> None:
@@ -40,20 +40,20 @@ def put(path: Path, text: str) -> None:
     path.write_text(text)
 
 
-async def sentence(folder: Path, *names: str) -> str:
-    async with volgraph.open(mirror_on(folder, *names)) as vol:
+async def sentence(directory: Path, *names: str) -> str:
+    async with volgraph.open(mirror_on(directory, *names)) as vol:
         return (await vol.health("m.vol")).sentence
 
 
-async def with_a_conflict_copy(folder: Path) -> Path:
+async def with_a_conflict_copy(directory: Path) -> Path:
     """Give each disk its own version of a photo, and resolve the conflict in favour of `a`."""
     for name in "ab":
-        put(folder / name / "trip/x.jpg", f"edited on {name}")
-        put(folder / name / "other/y.jpg", "the same")
-    async with volgraph.open(mirror_on(folder)) as vol:
+        put(directory / name / "trip/x.jpg", f"edited on {name}")
+        put(directory / name / "other/y.jpg", "the same")
+    async with volgraph.open(mirror_on(directory)) as vol:
         await vol.heal(verify=True)
         await vol.heal("/trip", resolve="source=a")
-    return folder
+    return directory
 
 
 @pytest.fixture
@@ -186,11 +186,11 @@ async def test_overflowing_conflict_copy_list_stays_bounded_and_counts_all(anyio
     names = [f"{number:03}.conflict-b-2025-12-31" for number in range(100)]
     async with volgraph.open(memory_mirror()) as vol:
         (afr,) = vol.graph.find(Afr)
-        for folder in ("/one", "/two"):
-            await vol.mkdir(folder)
-            gfid = (await vol._find(folder, follow=False)).gfid
-            for name in names[: 100 if folder == "/one" else 2]:
-                await vol.write_bytes(f"{folder}/{name}", b"")
+        for directory in ("/one", "/two"):
+            await vol.mkdir(directory)
+            gfid = (await vol._find(directory, follow=False)).gfid
+            for name in names[: 100 if directory == "/one" else 2]:
+                await vol.write_bytes(f"{directory}/{name}", b"")
                 await conflict_copies.record_conflict_copies(afr, gfid, [name.encode()])
         for child in afr.children:
             stored = (await child.getxattr(Call(), ROOT_LOC, KEY)).values[KEY]

@@ -20,8 +20,8 @@ SECOND = 10**9
 
 
 @asynccontextmanager
-async def mirrored(folder: Path, *names: str) -> AsyncIterator[Volume]:
-    async with volgraph.open(disk_mirror(*(folder / name for name in names or "ab"), self_heal_daemon=False)) as vol:
+async def mirrored(directory: Path, *names: str) -> AsyncIterator[Volume]:
+    async with volgraph.open(disk_mirror(*(directory / name for name in names or "ab"), self_heal_daemon=False)) as vol:
         yield vol
 
 

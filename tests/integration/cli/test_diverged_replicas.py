@@ -198,7 +198,7 @@ def test_out_of_band_edit_is_saved_and_logged_as_conflict(spec, alone, tmp_path,
 
 def files_of(spec):
     with volgraph.open_sync(spec) as vol:
-        paths = [os.path.join(folder, name) for folder, _, names in vol.walk("/") for name in names]
+        paths = [os.path.join(directory, name) for directory, _, names in vol.walk("/") for name in names]
         return {path: vol.read_bytes(path) for path in paths}
 
 

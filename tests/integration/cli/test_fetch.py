@@ -31,17 +31,17 @@ end-volume
 POSIX = "volume p\n  type storage/posix\n  option directory /srv/p\nend-volume\n"
 
 
-def server(folder: Path, host: str, port: int) -> Server:
-    (folder / "client.vol").write_text(CLIENT.format(host=host, port=port))
-    (folder / "posix.vol").write_text(POSIX)
-    (folder / "broken.vol").write_text("volume p\n  type storage/posx\nend-volume\n")
-    files = {name: str(folder / f"{name}.vol") for name in ("posix", "broken")}
+def server(directory: Path, host: str, port: int) -> Server:
+    (directory / "client.vol").write_text(CLIENT.format(host=host, port=port))
+    (directory / "posix.vol").write_text(POSIX)
+    (directory / "broken.vol").write_text("volume p\n  type storage/posx\nend-volume\n")
+    files = {name: str(directory / f"{name}.vol") for name in ("posix", "broken")}
     return Server(
         "server",
         (Memory("brick"),),
         listen_port=port,
         auth={"brick": "*"},
-        volume_filename=str(folder / "client.vol"),
+        volume_filename=str(directory / "client.vol"),
         volume_filenames=files,
     )
 

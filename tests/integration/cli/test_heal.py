@@ -30,20 +30,20 @@ def run(mirror_folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
     return runner(capsys, "--set", f"dir={mirror_folder}")
 
 
-def put(folder: Path, files: dict[str, str]) -> None:
+def put(directory: Path, files: dict[str, str]) -> None:
     for name, text in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text)
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
 
 
-def state(folder: Path) -> dict[str, tuple[int, int]]:
+def state(directory: Path) -> dict[str, tuple[int, int]]:
     """Return the inode number and ctime of every entry on both replicas."""
     found = {}
     for copy in "ab":
-        for path in (folder / copy).rglob("*"):
+        for path in (directory / copy).rglob("*"):
             if ".glusterfs" not in path.parts:
                 st = path.lstat()
-                found[str(path.relative_to(folder))] = (st.st_ino, st.st_ctime_ns)
+                found[str(path.relative_to(directory))] = (st.st_ino, st.st_ctime_ns)
     return found
 
 
@@ -320,9 +320,9 @@ def test_cp_from_one_replica_reads_conflicted_files(run: Runner, tmp_path: Path)
     assert (tmp_path / "from-b/y/z").read_text() == "in a directory"
 
 
-def make_directory(folder: Path) -> Path:
-    folder.mkdir()
-    return folder
+def make_directory(directory: Path) -> Path:
+    directory.mkdir()
+    return directory
 
 
 def test_invalid_single_replica_cp_is_refused_in_one_line(run: Runner, tmp_path: Path) -> None:

@@ -177,30 +177,30 @@ def test_many_subdirectories_are_summarized_under_their_ancestor() -> None:
 def test_root_owned_file_on_user_brick_gets_chown_hint(run: Runner, mirror_folder: Path) -> None:
     assert run("scrub", "m.vol")[0] == 0  # loads what the ordinary user could not
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        folder.chmod(0o755)
-        (folder / "m.vol").write_text((mirror_folder / "m.vol").read_text())
+        directory = Path(name)
+        directory.chmod(0o755)
+        (directory / "m.vol").write_text((mirror_folder / "m.vol").read_text())
         for copy in ("a", "b"):
-            (folder / copy).mkdir()
-            os.chown(folder / copy, USER.pw_uid, USER.pw_gid)
+            (directory / copy).mkdir()
+            os.chown(directory / copy, USER.pw_uid, USER.pw_gid)
 
         def healed_by_user() -> str:
             with redirect_stdout(io.StringIO()) as output:
-                status = main(["heal", "--set", f"dir={folder}", "--verify", f"{folder}/m.vol"])
+                status = main(["heal", "--set", f"dir={directory}", "--verify", f"{directory}/m.vol"])
             return f"{status}\n{output.getvalue()}"
 
         assert in_a_process_of_its_own(healed_by_user)[0] == "0"
-        (folder / "a/f").write_text("made by root")
+        (directory / "a/f").write_text("made by root")
         status, *lines = in_a_process_of_its_own(healed_by_user).splitlines()
         (message,) = [line for line in lines if "belongs to root" in line]
         chown = message.partition(": sudo ")[2].partition(";")[0]
 
         assert status == "1"
-        assert message == f"a: {folder}/a/f belongs to root: sudo {chown}; then heal again"
+        assert message == f"a: {directory}/a/f belongs to root: sudo {chown}; then heal again"
         subprocess.run(["sh", "-c", chown], check=True)
         output = in_a_process_of_its_own(healed_by_user)
         assert output[0] == "0", output
-        assert (folder / "b/f").read_text() == "made by root"
+        assert (directory / "b/f").read_text() == "made by root"
 
 
 @pytest.mark.parametrize("words", ["ls m.vol", "status --format json m.vol", "heal --format json m.vol"])

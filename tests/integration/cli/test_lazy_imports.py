@@ -31,20 +31,20 @@ NOT_NEEDED = [
 ]
 
 
-def python(program: str, folder: Path) -> list[str]:
-    done = subprocess.run([sys.executable, "-c", program], cwd=folder, capture_output=True, text=True, check=True)
+def python(program: str, directory: Path) -> list[str]:
+    done = subprocess.run([sys.executable, "-c", program], cwd=directory, capture_output=True, text=True, check=True)
     return done.stdout.split()
 
 
 @pytest.fixture(scope="module")
 def loaded(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
-    folder = tmp_path_factory.mktemp("mirror")
-    (folder / "m.vol").write_text(mirror_volfile(folder / "a", folder / "b"))
+    directory = tmp_path_factory.mktemp("mirror")
+    (directory / "m.vol").write_text(mirror_volfile(directory / "a", directory / "b"))
     for name in "ab":
-        (folder / name).mkdir()
-    with volgraph.open_sync(folder / "m.vol") as volume:
+        (directory / name).mkdir()
+    with volgraph.open_sync(directory / "m.vol") as volume:
         volume.write_bytes("/f", b"")  # an empty root makes ls look for an empty replica
-    listed, status, *modules = python(LS, folder)
+    listed, status, *modules = python(LS, directory)
     assert (listed, status) == ("f", "0")
     return set(modules)
 

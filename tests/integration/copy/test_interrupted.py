@@ -1,4 +1,4 @@
-"""A copy that breaks off removes its incomplete files, and keeps the files that were there before."""
+"""An interrupted copy removes the incomplete files that it created, and keeps files that already existed."""
 
 import errno
 import os
@@ -40,20 +40,18 @@ end-volume
 
 @pytest.fixture
 async def small(anyio_backend: str) -> object:
-    """A volume with no room for more than 4 MiB."""
+    """A volume with a capacity of 4 MiB."""
     async with volgraph.open(Memory("m", size_limit=4 * MEBI)) as volume:
         yield volume
 
 
-async def breaks_off(copy: Callable[[], object]) -> OSError:
+async def error_of(copy: Callable[[], object]) -> OSError:
     with pytest.raises(OSError) as caught:
         await copy()  # type: ignore[misc]
     return caught.value
 
 
-async def test_a_file_of_the_volume_that_stood_there_is_left_and_the_error_says_so(
-    small: Volume, tmp_path: Path
-) -> None:
+async def test_failed_overwrite_keeps_file_and_reports_it_incomplete(small: Volume, tmp_path: Path) -> None:
     (tmp_path / "long").write_bytes(bytes(2 * MEBI))
     await small.write_bytes("/old", b"old")
     await small.link("/old", "/other")
@@ -63,7 +61,7 @@ async def test_a_file_of_the_volume_that_stood_there_is_left_and_the_error_says_
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("volgraph.copy.copy.PROGRESS_BYTES", 1)
-        error = await breaks_off(lambda: small.copy_in(tmp_path / "long", "/old", progress=grow))
+        error = await error_of(lambda: small.copy_in(tmp_path / "long", "/old", progress=grow))
 
     assert error.errno == errno.ENOSPC
     assert "/old is left incomplete" in error.__notes__
@@ -75,26 +73,26 @@ async def test_a_file_of_the_volume_that_stood_there_is_left_and_the_error_says_
     ("disks", "size", "fits"),
     [((4, 4), 5, False), ((4, 4), 3, True), ((4, 9), 5, True), ((4, 4, 9), 5, False), ((4, 9, 9), 5, True)],
 )
-async def test_a_file_is_not_emptied_for_one_that_cannot_fit(
+async def test_copy_in_spares_existing_file_if_new_cannot_fit(
     tmp_path: Path, disks: tuple[int, ...], size: int, fits: bool
 ) -> None:
-    """The room of the old file counts, and a mirror goes on without a few full copies."""
+    """The old file's space counts as free, and a mirror tolerates full replicas while it has a quorum."""
     old, new = b"o" * 2 * MEBI, b"n" * size * MEBI
     (tmp_path / "new").write_bytes(new)
-    copies = [Memory(f"m{number}", size_limit=disk * MEBI) for number, disk in enumerate(disks)]
-    async with volgraph.open(Afr("mirror", copies, self_heal_daemon=False)) as volume:
+    replicas = [Memory(f"m{number}", size_limit=disk * MEBI) for number, disk in enumerate(disks)]
+    async with volgraph.open(Afr("mirror", replicas, self_heal_daemon=False)) as volume:
         await volume.write_bytes("/f", old)
         if fits:
             await volume.copy_in(tmp_path / "new", "/f")
         else:
-            error = await breaks_off(lambda: volume.copy_in(tmp_path / "new", "/f"))
+            error = await error_of(lambda: volume.copy_in(tmp_path / "new", "/f"))
             assert (error.errno, error.filename) == (errno.ENOSPC, "/f")
             assert "the existing file is unchanged: free 1.0 MiB" in str(error)
         assert await volume.read_bytes("/f") == (new if fits else old)
 
 
 class Unprivileged(Translator):
-    """Refuses root, too, to write a read-only file."""
+    """Refuses to open a read-only file for writing, even for root."""
 
     async def open(self, call, loc, flags, fd):
         if flags & os.O_ACCMODE and not (await self.child.stat(call, loc)).iatt.mode & 0o200:
@@ -103,7 +101,7 @@ class Unprivileged(Translator):
 
 
 @pytest.mark.parametrize("is_changed", [False, True])
-async def test_a_copy_that_is_typed_again_passes_its_read_only_files(tmp_path: Path, is_changed: bool) -> None:
+async def test_repeated_copy_skips_only_unchanged_read_only_files(tmp_path: Path, is_changed: bool) -> None:
     def save(data: bytes) -> None:
         file.unlink(missing_ok=True)
         file.write_bytes(data)
@@ -116,22 +114,26 @@ async def test_a_copy_that_is_typed_again_passes_its_read_only_files(tmp_path: P
         await volume.copy_in(tmp_path, "/album")
         if is_changed:
             save(bytes(MEBI) + b"2")
-            assert (await breaks_off(lambda: volume.copy_in(tmp_path, "/album"))).errno == errno.EACCES
+            assert (await error_of(lambda: volume.copy_in(tmp_path, "/album"))).errno == errno.EACCES
         else:
             assert not (await volume.copy_in(tmp_path, "/album")).failed
 
 
-async def test_nor_is_a_local_file(small: Volume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_copy_out_spares_existing_file_if_new_cannot_fit(
+    small: Volume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await small.write_bytes("/f", b"n" * MEBI)
     (tmp_path / "old").write_bytes(b"old")
     monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 100, 1, 1, 0, 0, 0, 0, 255)))
 
-    assert (await breaks_off(lambda: small.copy_out("/f", tmp_path / "old"))).errno == errno.ENOSPC
+    assert (await error_of(lambda: small.copy_out("/f", tmp_path / "old"))).errno == errno.ENOSPC
     assert (tmp_path / "old").read_bytes() == b"old"
 
 
 @pytest.mark.parametrize("how", ["put", "pipe", "cp", "get"])
-def test_nor_does_fsspec_empty_one(how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fsspec_spares_existing_file_if_new_cannot_fit(
+    how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     long, old = tmp_path / "long", tmp_path / "old"
     long.write_bytes(b"n" * (3 * MEBI // 2))
     old.write_bytes(b"old")
@@ -150,7 +152,7 @@ def test_nor_does_fsspec_empty_one(how: str, tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.parametrize("how", ["put_file", "get_file"])
-def test_fsspec_says_that_an_old_file_is_left_incomplete(how: str, tmp_path: Path) -> None:
+def test_fsspec_reports_overwritten_file_as_incomplete(how: str, tmp_path: Path) -> None:
     class Failing(Callback):
         def relative_update(self, inc: int = 1) -> None:
             raise OSError(errno.EIO, "broken off")
@@ -163,19 +165,19 @@ def test_fsspec_says_that_an_old_file_is_left_incomplete(how: str, tmp_path: Pat
             getattr(fs, how)(source, target, callback=Failing())
 
 
-async def test_the_disk_of_a_mirror_that_is_full_is_told_by_its_name(tmp_path: Path, anyio_backend: str) -> None:
+async def test_enospc_error_names_the_full_replica(tmp_path: Path, anyio_backend: str) -> None:
     (tmp_path / "long").write_bytes(bytes(9 * MEBI))
     mirror = Afr("mirror", [Memory("near"), Memory("far", size_limit=4 * MEBI)], quorum_type="fixed", quorum_count=2)
     async with volgraph.open(mirror) as volume:
-        error = await breaks_off(lambda: volume.copy_in(tmp_path / "long", "/f"))
+        error = await error_of(lambda: volume.copy_in(tmp_path / "long", "/f"))
 
     assert (error.errno, error.filename) == (errno.ENOSPC, "/f")
     assert error.__notes__ == ["from far"]
 
 
-@pytest.mark.parametrize("goal", ["hard", "soft", "dangling"])
-async def test_links_that_lead_to_the_goal_are_left_and_the_error_says_so(
-    small: Volume, tmp_path: Path, goal: str
+@pytest.mark.parametrize("target_name", ["hard", "soft", "dangling"])
+async def test_failed_copy_keeps_linked_target_and_reports_it_incomplete(
+    small: Volume, tmp_path: Path, target_name: str
 ) -> None:
     (tmp_path / "old").write_bytes(b"old")
     (tmp_path / "hard").hardlink_to(tmp_path / "old")
@@ -183,22 +185,22 @@ async def test_links_that_lead_to_the_goal_are_left_and_the_error_says_so(
     (tmp_path / "dangling").symlink_to("nowhere")
     await small.write_bytes("/f", bytes(3 * MEBI))
 
-    def gone(path: str, size: int) -> None:
+    def failing_progress(path: str, size: int) -> None:
         raise OSError(errno.EIO, "The screen is gone")
 
     big = tmp_path / "big"
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("volgraph.copy.copy.PROGRESS_BYTES", 1)
-        error = await breaks_off(lambda: small.copy_out("/f", tmp_path / goal, progress=gone))
+        error = await error_of(lambda: small.copy_out("/f", tmp_path / target_name, progress=failing_progress))
 
-    assert error.__notes__ == [f"{tmp_path}/{goal} is left incomplete"]
+    assert error.__notes__ == [f"{tmp_path}/{target_name} is left incomplete"]
     assert not big.exists()
     assert sorted(set(os.listdir(tmp_path)) - {"nowhere"}) == ["dangling", "hard", "old", "soft"]
     assert (tmp_path / "hard").stat().st_nlink == 2
     assert (tmp_path / "soft").is_symlink()
 
 
-async def test_what_another_has_put_at_the_goal_meanwhile_stays(scratch: Volume, tmp_path: Path) -> None:
+async def test_failed_copy_keeps_target_replaced_by_another_process(scratch: Volume, tmp_path: Path) -> None:
     (tmp_path / "long").write_bytes(bytes(40 * MEBI))
 
     def replace(path: str, size: int) -> None:
@@ -207,39 +209,39 @@ async def test_what_another_has_put_at_the_goal_meanwhile_stays(scratch: Volume,
         raise OSError(errno.EIO, "The screen is gone")
 
     await scratch.copy_in(tmp_path / "long", "/long")
-    error = await breaks_off(lambda: scratch.copy_out("/long", tmp_path / "out", progress=replace))
+    error = await error_of(lambda: scratch.copy_out("/long", tmp_path / "out", progress=replace))
 
     assert (tmp_path / "out").read_text() == "another's"
     assert not hasattr(error, "__notes__")
 
 
 @pytest.mark.both_loops
-async def test_an_interrupted_copy_leaves_what_stood_there_and_tells_it(scratch: Volume, tmp_path: Path) -> None:
+async def test_cancelled_overwrite_keeps_file_and_reports_eintr(scratch: Volume, tmp_path: Path) -> None:
     (tmp_path / "long").write_bytes(bytes(40 * MEBI))
     await scratch.write_bytes("/old", b"old")
-    told: list[OSError] = []
+    errors: list[OSError] = []
     with anyio.CancelScope() as scope:
         await scratch.copy_in(
-            tmp_path / "long", "/old", progress=lambda path, size: scope.cancel(), on_error=told.append
+            tmp_path / "long", "/old", progress=lambda path, size: scope.cancel(), on_error=errors.append
         )
 
     assert scope.cancelled_caught
     assert await scratch.listdir("/") == ["old"]
-    assert [(error.errno, error.filename) for error in told] == [(errno.EINTR, "/old")]
+    assert [(error.errno, error.filename) for error in errors] == [(errno.EINTR, "/old")]
 
 
 @pytest.mark.both_loops
-@pytest.mark.parametrize("there", ["nothing", "a file"])
-async def test_a_copy_that_is_interrupted_while_it_makes_its_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, there: str
+@pytest.mark.parametrize("existing", ["nothing", "a file"])
+async def test_cancel_during_open_removes_only_newly_created_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, existing: str
 ) -> None:
-    """The request is under way to the copies, and cannot be called back."""
+    """The request is already in flight to the replicas, and cannot be recalled."""
     (tmp_path / "photo").write_bytes(b"photo")
     brick = Memory("m")
     slow = DelayGen("slow", [brick], delay_percentage=100, delay_duration=10_000, enable="create,open,ftruncate")
-    told: list[OSError] = []
+    errors: list[OSError] = []
     async with volgraph.open(Afr("mirror", [slow, Memory("n")])) as volume:
-        if there == "a file":
+        if existing == "a file":
             await volume.write_bytes("/photo", b"older photo")
         with anyio.CancelScope() as scope:
             delay = DelayGen._late
@@ -249,15 +251,17 @@ async def test_a_copy_that_is_interrupted_while_it_makes_its_file(
                 return delay(*args, **kwargs)
 
             monkeypatch.setattr(DelayGen, "_late", cancel_and_delay)
-            await volume.copy_in(tmp_path / "photo", "/photo", on_error=told.append)
+            await volume.copy_in(tmp_path / "photo", "/photo", on_error=errors.append)
         assert scope.cancelled_caught
-        assert await volume.listdir("/") == ([] if there == "nothing" else ["photo"])
-        assert [(error.errno, error.filename) for error in told] == (
-            [] if there == "nothing" else [(errno.EINTR, "/photo")]
+        assert await volume.listdir("/") == ([] if existing == "nothing" else ["photo"])
+        assert [(error.errno, error.filename) for error in errors] == (
+            [] if existing == "nothing" else [(errno.EINTR, "/photo")]
         )
 
 
-def test_the_error_line_of_cp_says_what_is_left(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_cp_error_omits_warning_when_no_partial_file_remains(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "m.vol").write_text(
         f"volume p\n  type storage/posix\n  option directory {tmp_path}/brick\nend-volume\n"
     )
@@ -275,7 +279,7 @@ def test_the_error_line_of_cp_says_what_is_left(tmp_path: Path, capsys: pytest.C
     assert "incomplete" not in capsys.readouterr().err
 
 
-def test_cp_that_is_interrupted_leaves_the_file_that_stood_there(tmp_path: Path) -> None:
+def test_interrupted_cp_keeps_and_reports_partly_overwritten_file(tmp_path: Path) -> None:
     (tmp_path / "slow.vol").write_text(SLOW)
     (tmp_path / "brick").mkdir()
     (tmp_path / "brick/old").write_bytes(b"old")
@@ -289,38 +293,36 @@ def test_cp_that_is_interrupted_leaves_the_file_that_stood_there(tmp_path: Path)
 
 
 @pytest.mark.parametrize("fop", ["create", "open"])
-async def test_a_file_that_was_made_or_emptied_as_the_volume_went_down_is_named(
-    anyio_backend: str, tmp_path: Path, fop: str
-) -> None:
+async def test_lost_open_reply_warns_that_file_may_be_empty(anyio_backend: str, tmp_path: Path, fop: str) -> None:
     brick = Memory("m")
     (tmp_path / "long").write_bytes(b"x" * MEBI)
 
-    class Lost(Translator):
-        """The brick does it, and its answer is lost."""
+    class LosesReply(Translator):
+        """The brick performs the fop, but its reply is lost."""
 
-        async def answer(self, *args: object) -> None:
+        async def lose_reply(self, *args: object) -> None:
             await getattr(brick, fop)(*args)
             self.rise(ChildDown(self, "gone"))
             raise OSError(errno.ENOTCONN, "gone")
 
-    setattr(Lost, fop, Lost.answer)
-    async with volgraph.open(Lost("lost", (brick,))) as volume:
+    setattr(LosesReply, fop, LosesReply.lose_reply)
+    async with volgraph.open(LosesReply("lost", (brick,))) as volume:
         if fop == "open":
             await volume.write_bytes("/file", b"old")
-        error = await breaks_off(lambda: volume.copy_in(tmp_path / "long", "/file"))
-        later = await breaks_off(lambda: volume.copy_in(tmp_path / "long", "/file" if fop == "open" else "/other"))
+        error = await error_of(lambda: volume.copy_in(tmp_path / "long", "/file"))
+        later = await error_of(lambda: volume.copy_in(tmp_path / "long", "/file" if fop == "open" else "/other"))
 
     assert "/file may be left empty" in error.__notes__
     assert "may be left empty" not in str(getattr(later, "__notes__", ""))
 
 
-@pytest.mark.parametrize("leaving", [SystemExit(3), KeyboardInterrupt()], ids=repr)
+@pytest.mark.parametrize("exception", [SystemExit(3), KeyboardInterrupt()], ids=repr)
 @pytest.mark.parametrize("callback", ["progress", "choose", "heal"])
-def test_a_callback_that_leaves_the_program_ends_its_call_and_not_the_volume(
-    tmp_path: Path, leaving: BaseException, callback: str
+def test_exit_raised_in_callback_propagates_and_volume_stays_usable(
+    tmp_path: Path, exception: BaseException, callback: str
 ) -> None:
-    def leave(*told: object) -> bool:
-        raise leaving
+    def raise_exit(*args: object) -> bool:
+        raise exception
 
     (tmp_path / "file").write_bytes(b"text")
     a, b = Memory("a"), Memory("b")
@@ -328,21 +330,21 @@ def test_a_callback_that_leaves_the_program_ends_its_call_and_not_the_volume(
         volume._portal.call(b.crash)
         volume.write_bytes("/missed", b"by b")
         volume._portal.call(b.restart)
-        with pytest.raises(type(leaving)) as raised:
+        with pytest.raises(type(exception)) as raised:
             if callback == "heal":
-                volume.heal(progress=leave)
+                volume.heal(progress=raise_exit)
             else:
-                volume.copy_in(tmp_path, "/tree", **{callback: leave})
+                volume.copy_in(tmp_path, "/tree", **{callback: raise_exit})
         volume.write_bytes("/after", b"works")
 
-        assert raised.value is leaving
+        assert raised.value is exception
         assert volume.read_bytes("/after") == b"works"
 
 
 @pytest.mark.parametrize("same", [True, False], ids=["the same bytes", "others of that size"])
-@pytest.mark.parametrize("way", ["in", "out"])
-async def test_a_copy_that_is_typed_again_and_broken_off_leaves_a_whole_file_whole(
-    small: Volume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str, same: bool
+@pytest.mark.parametrize("direction", ["in", "out"])
+async def test_interrupted_recopy_leaves_identical_file_intact(
+    small: Volume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, direction: str, same: bool
 ) -> None:
     def stop(path: str, size: int) -> None:
         raise OSError(errno.EIO, "broken off")
@@ -350,15 +352,17 @@ async def test_a_copy_that_is_typed_again_and_broken_off_leaves_a_whole_file_who
     monkeypatch.setattr("volgraph.copy.copy.PROGRESS_BYTES", 1)
     new = b"x" * (3 * MEBI)
     old = new if same else new[:-1] + b"y"
-    (tmp_path / "f").write_bytes(new if way == "in" else old)
-    await small.write_bytes("/f", old if way == "in" else new)
+    (tmp_path / "f").write_bytes(new if direction == "in" else old)
+    await small.write_bytes("/f", old if direction == "in" else new)
 
     def copy(**how: object) -> object:
         return (
-            small.copy_in(tmp_path / "f", "/f", **how) if way == "in" else small.copy_out("/f", tmp_path / "f", **how)
+            small.copy_in(tmp_path / "f", "/f", **how)
+            if direction == "in"
+            else small.copy_out("/f", tmp_path / "f", **how)
         )
 
-    error = await breaks_off(lambda: copy(progress=stop))
+    error = await error_of(lambda: copy(progress=stop))
 
     assert ("is left incomplete" in str(getattr(error, "__notes__", ""))) is not same
     if same:

@@ -176,7 +176,7 @@ def test_short_reads_leave_no_gap(large, monkeypatch):
 
 
 @pytest.mark.parametrize("after", [0.5, 3, 8])
-def test_cancelled_copy_removes_its_file_on_a_link_of_10_mbit(large, after):
+def test_cancelled_copy_removes_its_file_at_10_mbit(large, after):
     async def main():
         async with served([Memory("a"), Memory("b")], bytes_per_second=1.25e6) as volume:
             with anyio.move_on_after(after) as scope:
@@ -287,7 +287,7 @@ ORDERS = [order for kind in KINDS[:-1] for order in (f"{kind}/server", f"server/
 @pytest.mark.parametrize(
     "order", soak_except([*ORDERS, "shard/afr/server", "afr/server/unify", "trash/afr/server"], ci=["afr/server"])
 )
-async def test_wide_tree_fits_1024_open_files_for_client_and_servers_together(tmp_path, order):
+async def test_wide_tree_copy_stays_within_1024_open_files(tmp_path, order):
     for number in range(300):
         path = tmp_path / f"source/{number // 16}/{number % 16}/f"
         path.parent.mkdir(parents=True, exist_ok=True)

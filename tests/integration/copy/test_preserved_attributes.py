@@ -24,12 +24,12 @@ IS_ROOT = os.geteuid() == 0
 MEBI = 1 << 20
 
 
-def picture(root: Path) -> dict[str, Any]:
-    """All that a copy keeps of every name below a directory, and which names are one file."""
+def snapshot(root: Path) -> dict[str, Any]:
+    """Return the preserved attributes of every entry below a directory, and the groups of hard links."""
     found, names = {}, defaultdict(list)
-    for folder, folders, files in os.walk(root):
-        for name in (".", *folders, *files):
-            path = os.path.normpath(os.path.join(folder, name))
+    for directory, directories, files in os.walk(root):
+        for name in (".", *directories, *files):
+            path = os.path.normpath(os.path.join(directory, name))
             seen = os.lstat(path)
             inside = os.path.relpath(path, root)
             names[seen.st_ino].append(inside)
@@ -85,14 +85,14 @@ def make_tree(root: Path) -> None:
     os.utime(root / "d", ns=(7, 8))
 
 
-async def test_a_tree_comes_out_as_it_went_in(vol: Volume, tmp_path: Path) -> None:
+async def test_tree_round_trips_with_all_attributes(vol: Volume, tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
     source.mkdir()
     make_tree(source)
     count = await vol.copy_in(source, "/copy")
     out = await vol.copy_out("/copy", target)
 
-    assert picture(target) == picture(source)
+    assert snapshot(target) == snapshot(source)
     assert out == count
     specials = 3 if IS_ROOT else 1
     assert (count.files, count.links, count.directories, count.symlinks, count.specials) == (5, 3, 3, 2, specials)
@@ -112,10 +112,10 @@ async def test_copying_again_changes_nothing(vol: Volume, tmp_path: Path) -> Non
     for _ in range(2):
         await vol.copy_out("/copy", target)
 
-    assert picture(target) == picture(source)
+    assert snapshot(target) == snapshot(source)
 
 
-async def test_a_copy_from_volume_to_volume_keeps_the_same(vol: Volume, tmp_path: Path, anyio_backend: str) -> None:
+async def test_copy_between_volumes_preserves_all_attributes(vol: Volume, tmp_path: Path, anyio_backend: str) -> None:
     from volgraph.copy import Copy, VolumeTree
 
     source, target = tmp_path / "source", tmp_path / "target"
@@ -126,24 +126,24 @@ async def test_a_copy_from_volume_to_volume_keeps_the_same(vol: Volume, tmp_path
         await Copy(VolumeTree(vol), VolumeTree(other)).run("/copy", "/again")
         await other.copy_out("/again", target)
 
-    assert picture(target) == picture(source)
+    assert snapshot(target) == snapshot(source)
 
 
-async def test_what_cp_would_make_of_it_is_what_we_make(tmp_path: Path, anyio_backend: str) -> None:
+async def test_copy_in_matches_cp_archive_mode(tmp_path: Path, anyio_backend: str) -> None:
     source, target, brick = tmp_path / "source", tmp_path / "target", tmp_path / "brick"
-    for folder in (source, brick):
-        folder.mkdir()
+    for directory in (source, brick):
+        directory.mkdir()
     make_tree(source)
     subprocess.run(["cp", "-a", source, target], check=True)
     async with volgraph.open(Posix("p", directory=str(brick))) as vol:
         await vol.copy_in(source, "/copy")
 
-    assert picture(brick / "copy") == picture(target)
+    assert snapshot(brick / "copy") == snapshot(target)
 
 
 @pytest.mark.skipif(not IS_ROOT, reason="capabilities are for root")
-async def test_programs_keep_their_capabilities(tmp_path: Path, anyio_backend: str) -> None:
-    """In and out; whomever the program belongs to."""
+async def test_copy_preserves_file_capabilities(tmp_path: Path, anyio_backend: str) -> None:
+    """This holds in both directions, for a file of another owner."""
     key, may_bind = "security.capability", bytes.fromhex("0100000200040000000000000000000000000000")
     (tmp_path / "brick").mkdir()
     (tmp_path / "tool").write_bytes(b"program")
@@ -157,8 +157,10 @@ async def test_programs_keep_their_capabilities(tmp_path: Path, anyio_backend: s
         assert (os.getxattr(tmp_path / path, key), (tmp_path / path).stat().st_uid) == (may_bind, 12)
 
 
-@pytest.mark.parametrize("make", [lambda folder: Memory("m"), lambda folder: Posix("p", directory=str(folder))])
-async def test_a_hole_of_a_gibibyte_is_copied_without_reading_it(
+@pytest.mark.parametrize(
+    "make", [lambda directory: Memory("m"), lambda directory: Posix("p", directory=str(directory))]
+)
+async def test_sparse_gibibyte_file_is_copied_without_reading_holes(
     tmp_path: Path, anyio_backend: str, make: Callable[[Path], Translator]
 ) -> None:
     (tmp_path / "brick").mkdir()
@@ -192,16 +194,16 @@ SHAPES = st.lists(
 )
 
 
-def grow(root: Path, shape: list[tuple[str, bytes, int, int, int]]) -> None:
-    """A tree as drawn: each name goes below one of the directories made so far."""
-    folders, files = [os.fsencode(root)], list[bytes]()
+def build_tree(root: Path, shape: list[tuple[str, bytes, int, int, int]]) -> None:
+    """Create a generated tree. Each entry goes into one of the directories created so far."""
+    directories, files = [os.fsencode(root)], list[bytes]()
     for kind, name, number, mode, time in shape:
-        path = os.path.join(folders[number % len(folders)], name)
+        path = os.path.join(directories[number % len(directories)], name)
         if os.path.lexists(path):
             continue
         if kind == "directory":
             os.mkdir(path, mode | 0o700)
-            folders.append(path)
+            directories.append(path)
         elif kind == "symlink":
             os.symlink(name, path)
         elif kind == "fifo":
@@ -218,24 +220,24 @@ def grow(root: Path, shape: list[tuple[str, bytes, int, int, int]]) -> None:
 
 
 @pytest.mark.parametrize("kind", ["memory", "posix"])
-def test_any_tree_comes_out_as_it_went_in(tmp_path_factory: pytest.TempPathFactory, kind: str) -> None:
+def test_random_trees_round_trip_with_all_attributes(tmp_path_factory: pytest.TempPathFactory, kind: str) -> None:
     @settings(max_examples=20)
     @given(SHAPES)
-    def prove(shape: list[tuple[str, bytes, int, int, int]]) -> None:
-        folder = tmp_path_factory.mktemp(kind)
+    def round_trip(shape: list[tuple[str, bytes, int, int, int]]) -> None:
+        directory = tmp_path_factory.mktemp(kind)
         for name in ("source", "brick"):
-            (folder / name).mkdir()
-        grow(folder / "source", shape)
-        top: Translator = Memory("m") if kind == "memory" else Posix("p", directory=str(folder / "brick"))
+            (directory / name).mkdir()
+        build_tree(directory / "source", shape)
+        top: Translator = Memory("m") if kind == "memory" else Posix("p", directory=str(directory / "brick"))
         with volgraph.open_sync(top) as vol:
-            count = vol.copy_in(folder / "source", "/t")
-            assert vol.copy_out("/t", folder / "target") == count
-        assert picture(folder / "target") == picture(folder / "source")
+            count = vol.copy_in(directory / "source", "/t")
+            assert vol.copy_out("/t", directory / "target") == count
+        assert snapshot(directory / "target") == snapshot(directory / "source")
 
-    prove()
+    round_trip()
 
 
-async def test_only_root_keeps_owners_and_set_id_bits_need_their_owner(tmp_path: Path) -> None:
+async def test_copy_drops_foreign_setid_bits_and_internal_xattrs(tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"")
     os.chmod(tmp_path / "f", 0o6755)
     seen = (tmp_path / "f").stat()

@@ -13,7 +13,7 @@ MTIME_NS = 10**15
 
 
 @pytest.mark.parametrize("round_trips", range(6, 16))
-def test_heal_keeps_the_attributes_of_a_copy_that_lost_a_server(tmp_path, round_trips):
+def test_heal_keeps_attributes_copied_during_server_loss(tmp_path, round_trips):
     (tmp_path / "f").write_bytes(DATA)
     originals = {"/d": tmp_path, "/d/f": tmp_path / "f"}
     for original in originals.values():

@@ -1,4 +1,4 @@
-"""`volgraph keep` as a process: how it is started, what it tells others, and how it ends."""
+"""`volgraph keep` as a process: startup, notifications and exit."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from volgraph.volspec import parse
 
 EVENT = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} [A-Z]+ (.*)")
 RECORDER = (
-    "import os; print({k: v for k, v in os.environ.items() if k.startswith('VOLGRAPH_')}, file=open('told', 'a'))"
+    "import os; print({k: v for k, v in os.environ.items() if k.startswith('VOLGRAPH_')}, file=open('events', 'a'))"
 )
 
 Start = Callable[..., "Keep"]
 
 
 class Keep:
-    def __init__(self, folder: Path, *words: str, command: str = "keep", spec: str = "", **environment: str) -> None:
+    def __init__(self, directory: Path, *words: str, command: str = "keep", spec: str = "", **environment: str) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "volgraph", command, f"--set=dir={folder}", *words],
+            [sys.executable, "-m", "volgraph", command, f"--set=dir={directory}", *words],
             env={**os.environ, **environment},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -59,7 +59,7 @@ class Keep:
                 return found
         raise AssertionError(f"no {text!r}, but {found}")
 
-    def end(self, number: int = signal.SIGTERM) -> int:
+    def stop(self, number: int = signal.SIGTERM) -> int:
         self.process.send_signal(number)
         return self.process.wait(30)
 
@@ -82,12 +82,12 @@ def keep(mirror_folder: Path) -> Iterator[Start]:
             stream.close()
 
 
-def write(folder: Path, name: str, text: str) -> None:
-    (folder / "text").write_text(text)
-    assert main(["cp", f"--set=dir={folder}", "text", f"m.vol:/{name}"]) == 0
+def write(directory: Path, name: str, text: str) -> None:
+    (directory / "text").write_text(text)
+    assert main(["cp", f"--set=dir={directory}", "text", f"m.vol:/{name}"]) == 0
 
 
-def test_it_heals_and_tells_the_log_and_a_command(mirror_folder: Path, keep: Start) -> None:
+def test_keeper_reports_heal_to_log_and_event_command(mirror_folder: Path, keep: Start) -> None:
     odd = "odd\n$(touch hacked)\x1b[2J"
     write(mirror_folder, "first", "old")
     (mirror_folder / "b").rename(mirror_folder / "away")
@@ -97,19 +97,19 @@ def test_it_heals_and_tells_the_log_and_a_command(mirror_folder: Path, keep: Sta
     (mirror_folder / "away").rename(mirror_folder / "b")
     healed = process.read_until("healed")
 
-    assert process.end() == 0
+    assert process.stop() == 0
     assert [f"{mirror_folder}/b" in line for line in lost] == [True]
     assert healed == ["mirror: replica b is back online", r"mirror has healed /odd\n$(touch hacked)\x1b[2J on b"]
     assert (mirror_folder / "b" / odd).read_text() == "new"
-    told = [eval(line) for line in (mirror_folder / "told").read_text().splitlines()]
-    assert [each["VOLGRAPH_EVENT"] for each in told] == ["lost", "back", "healed"]
-    assert [each["VOLGRAPH_TEXT"] for each in told] == [*lost, *healed]
-    assert {each["VOLGRAPH_SPEC"] for each in told} == {"m.vol"}
-    assert told[0]["VOLGRAPH_COPY"] == "b"
+    events = [eval(line) for line in (mirror_folder / "events").read_text().splitlines()]
+    assert [each["VOLGRAPH_EVENT"] for each in events] == ["lost", "back", "healed"]
+    assert [each["VOLGRAPH_TEXT"] for each in events] == [*lost, *healed]
+    assert {each["VOLGRAPH_SPEC"] for each in events} == {"m.vol"}
+    assert events[0]["VOLGRAPH_COPY"] == "b"
     assert not (mirror_folder / "hacked").exists()
 
 
-def test_serve_keeps_the_mirror_that_it_serves(mirror_folder: Path, keep: Start) -> None:
+def test_serve_heals_the_mirror_it_exports(mirror_folder: Path, keep: Start) -> None:
     write(mirror_folder, "first", "old")
     (mirror_folder / "b").rename(mirror_folder / "away")
     write(mirror_folder, "first", "new")
@@ -121,10 +121,10 @@ def test_serve_keeps_the_mirror_that_it_serves(mirror_folder: Path, keep: Start)
     (mirror_folder / "away").rename(mirror_folder / "b")
 
     assert process.read_until("healed") == ["mirror: replica b is back online", "mirror has healed /first on b"]
-    assert process.end() == 0
+    assert process.stop() == 0
 
 
-def test_the_service_manager_is_told_how_it_is(mirror_folder: Path, keep: Start) -> None:
+def test_keeper_notifies_systemd_of_its_state(mirror_folder: Path, keep: Start) -> None:
     write(mirror_folder, "first", "old")
     (mirror_folder / "b").rename(mirror_folder / "away")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
@@ -141,7 +141,7 @@ def test_the_service_manager_is_told_how_it_is(mirror_folder: Path, keep: Start)
         assert process.process.wait(30) == 0
 
 
-def test_it_takes_the_spec_from_stdin_and_ends_when_nobody_uses_it(mirror_folder: Path, keep: Start) -> None:
+def test_keeper_reads_spec_from_stdin_and_exits_when_idle(mirror_folder: Path, keep: Start) -> None:
     began = time.monotonic()
     process = keep("--until-idle", "1", "-", spec=MIRROR)
 
@@ -152,7 +152,7 @@ def test_it_takes_the_spec_from_stdin_and_ends_when_nobody_uses_it(mirror_folder
 
 
 @pytest.mark.parametrize(
-    ("words", "spec", "said"),
+    ("words", "spec", "message"),
     [
         (["-"], "", "stdin is empty"),
         (["-"], "volume m\n  type storage/posixx\nend-volume\n", "<stdin>:2:8: unknown type"),
@@ -163,36 +163,36 @@ def test_it_takes_the_spec_from_stdin_and_ends_when_nobody_uses_it(mirror_folder
         (["--verify-every", "30", "none.vol"], "", "--verify-every 30 means 30 seconds; 30d means days"),
     ],
 )
-def test_bad_input_is_one_sentence(
+def test_invalid_keep_arguments_print_the_reason(
     mirror_folder: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     words: list[str],
     spec: str,
-    said: str,
+    message: str,
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(spec.encode())))
 
     assert main(["keep", f"--set=dir={mirror_folder}", *words]) in (1, 2)
-    assert said in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
-def test_a_volume_that_another_program_has_open_is_waited_for(mirror_folder: Path, keep: Start) -> None:
+def test_second_keeper_waits_and_takes_over(mirror_folder: Path, keep: Start) -> None:
     first = keep("m.vol")
     assert first.process.stdout is not None
     assert first.process.stdout.readline() == "keeping mirror\n"
     second, third = keep("m.vol"), keep("m.vol")
     for each in (second, third):
-        (told,) = each.read_until("takes over")
-        assert f"in use by pid {first.process.pid} (volgraph keep " in told
+        (message,) = each.read_until("takes over")
+        assert f"in use by pid {first.process.pid} (volgraph keep " in message
 
-    assert third.end() == 0  # it ends while it waits
-    assert first.end() == 0
+    assert third.stop() == 0  # it exits while waiting
+    assert first.stop() == 0
     assert second.process.stdout is not None
     assert second.process.stdout.readline() == "keeping mirror\n"
 
 
-def test_a_program_that_must_have_the_disks_says_at_once_whom_it_waits_for(mirror_folder: Path, keep: Start) -> None:
+def test_serve_names_the_owner_it_waits_for(mirror_folder: Path, keep: Start) -> None:
     (mirror_folder / "served.vol").write_text(
         MIRROR + "volume server\n type protocol/server\n option listen-port 0\n subvolumes mirror\nend-volume\n"
     )
@@ -200,15 +200,15 @@ def test_a_program_that_must_have_the_disks_says_at_once_whom_it_waits_for(mirro
     assert first.process.stdout is not None
     assert first.process.stdout.readline() == "keeping mirror\n"
     second = keep("served.vol", command="serve")
-    (told,) = second.read_until("waiting up to")
-    assert f"in use by pid {first.process.pid} (volgraph keep " in told
+    (message,) = second.read_until("waiting up to")
+    assert f"in use by pid {first.process.pid} (volgraph keep " in message
 
-    assert first.end() == 0
+    assert first.stop() == 0
     assert second.process.stdout is not None
     assert second.process.stdout.readline().startswith("serving mirror on ")
 
 
-def test_a_program_that_must_have_the_disks_says_how_to_wake_their_owner(mirror_folder: Path, keep: Start) -> None:
+def test_serve_hints_how_to_resume_stopped_owner(mirror_folder: Path, keep: Start) -> None:
     first = keep("m.vol").process
     assert first.stdout is not None
     assert first.stdout.readline() == "keeping mirror\n"
@@ -242,7 +242,7 @@ def test_serve_repeats_no_warning_that_a_client_has_logged() -> None:
 # --- beside another owner of the bricks ------------------------------------------------------------------------------
 
 
-def test_page_and_events_work_beside_an_owner_and_after_the_takeover(mirror_folder: Path, keep: Start) -> None:
+def test_standby_serves_page_and_events_before_and_after_takeover(mirror_folder: Path, keep: Start) -> None:
     with volgraph.open_sync("m.vol", params={"dir": str(mirror_folder)}) as owner:
         process = keep("--http", "0", "--on-event", f'{sys.executable} -c "{RECORDER}"', "m.vol")
         assert process.process.stdout is not None
@@ -265,8 +265,8 @@ def test_page_and_events_work_beside_an_owner_and_after_the_takeover(mirror_fold
     process.read_until("replica a")
 
     assert [event["event"] for event in health()["events"] if event["event"] != "healed"] == ["lost", "back", "lost"]
-    assert process.end() == 0
-    events = [eval(line) for line in (mirror_folder / "told").read_text().splitlines()]
+    assert process.stop() == 0
+    events = [eval(line) for line in (mirror_folder / "events").read_text().splitlines()]
     assert [(each["VOLGRAPH_EVENT"], each["VOLGRAPH_COPY"]) for each in events if "VOLGRAPH_COPY" in each] == [
         ("lost", "b"),
         ("back", "b"),
@@ -274,7 +274,7 @@ def test_page_and_events_work_beside_an_owner_and_after_the_takeover(mirror_fold
     ]
 
 
-def test_a_scrub_beside_an_owner_reports_its_conflict(mirror_folder: Path, keep: Start) -> None:
+def test_standby_scrub_reports_conflict(mirror_folder: Path, keep: Start) -> None:
     with volgraph.open_sync("m.vol", params={"dir": str(mirror_folder)}) as owner:
         owner.write_text("/f", "text")
         for name in "ab":

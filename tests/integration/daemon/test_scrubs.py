@@ -1,4 +1,4 @@
-"""All copies are compared by a plan that outlives the process. Time is virtual."""
+"""Scheduled scrubs, whose schedule survives a restart. Time is virtual."""
 
 from __future__ import annotations
 
@@ -24,76 +24,76 @@ EVERY = 600.0
 PLANNED = attrs.evolve(PLAN, verify_every=EVERY)
 
 
-def told(caplog: pytest.LogCaptureFixture, act: Callable[[Scene], Awaitable[None]]) -> list[str]:
-    """The kinds of the events of a scene, sorted. All files are equal at first."""
+def event_kinds(caplog: pytest.LogCaptureFixture, act: Callable[[Scene], Awaitable[None]]) -> list[str]:
+    """Run a scenario on a mirror with equal files, and return the sorted kinds of its events."""
 
     async def main() -> None:
-        async with scene() as here:
+        async with scene() as site:
             for number in range(20):
-                await here.user.volume.write_bytes(f"/{number}", b"text" * 100)
+                await site.user.volume.write_bytes(f"/{number}", b"text" * 100)
             await anyio.sleep(10)
-            await act(here)
+            await act(site)
 
     with caplog.at_level(logging.INFO, "volgraph"):
         run(main, seed=1)
-    return sorted(facts["event"] for record in caplog.records if (facts := event_fields(record)))
+    return sorted(fields["event"] for record in caplog.records if (fields := event_fields(record)))
 
 
 async def edit(disk: Memory, name: bytes) -> None:
-    """A person changes a file on the disk itself, and the mirror hears nothing of it."""
+    """Change a file out of band."""
     found = await disk.lookup(Call(), Loc(parent=ROOT_GFID, name=name))
     await disk.writev(Call(client=OUT_OF_BAND), Fd(found.iatt.gfid), b"x", 7)
 
 
-def test_an_edit_on_one_disk_is_found_within_the_time_of_the_plan(caplog: pytest.LogCaptureFixture) -> None:
-    async def act(here: Scene) -> None:
-        async with program(here.network, "keeper", PLANNED):
+def test_scheduled_scrub_finds_edit_within_its_interval(caplog: pytest.LogCaptureFixture) -> None:
+    async def act(site: Scene) -> None:
+        async with program(site.network, "keeper", PLANNED):
             await anyio.sleep(100)
-            await edit(here.b, b"7")
+            await edit(site.b, b"7")
             await anyio.sleep(EVERY)
 
-    assert told(caplog, act) == ["healed", "verified", "verified"]
+    assert event_kinds(caplog, act) == ["healed", "verified", "verified"]
 
 
-def test_a_process_that_is_started_again_goes_on_with_the_plan(caplog: pytest.LogCaptureFixture) -> None:
-    async def act(here: Scene) -> None:
+def test_scrub_schedule_survives_keeper_restarts(caplog: pytest.LogCaptureFixture) -> None:
+    async def act(site: Scene) -> None:
         for _ in range(5):
-            async with program(here.network, "keeper", PLANNED):
+            async with program(site.network, "keeper", PLANNED):
                 await anyio.sleep(EVERY / 3)
 
-    assert told(caplog, act) == ["verified", "verified"]
+    assert event_kinds(caplog, act) == ["verified", "verified"]
 
 
-def test_a_copy_that_goes_away_meanwhile_is_healed_first_and_then_compared(caplog: pytest.LogCaptureFixture) -> None:
-    async def act(here: Scene) -> None:
-        async with program(here.network, "keeper", PLANNED) as keeper:
-            for switch in (keeper.b, here.user.b):
+def test_scheduled_scrub_waits_for_offline_replica(caplog: pytest.LogCaptureFixture) -> None:
+    async def act(site: Scene) -> None:
+        async with program(site.network, "keeper", PLANNED) as keeper:
+            for switch in (keeper.b, site.user.b):
                 switch.turn(False)
-            await here.user.volume.write_bytes("/7", b"new")
+            await site.user.volume.write_bytes("/7", b"new")
             await anyio.sleep(EVERY)
-            for switch in (keeper.b, here.user.b):
+            for switch in (keeper.b, site.user.b):
                 switch.turn(True)
             await anyio.sleep(100)
-            assert here.equal
+            assert site.equal
 
-    assert told(caplog, act) == ["back", "healed", "lost", "verified"]
+    assert event_kinds(caplog, act) == ["back", "healed", "lost", "verified"]
 
 
-class Slow(Throttle):
+class SlowThrottle(Throttle):
     async def rest(self, afr: ReplicaSet) -> None:
         await anyio.sleep(3600)
 
 
-def test_a_heal_does_not_wait_while_a_comparison_rests(caplog: pytest.LogCaptureFixture) -> None:
-    async def act(here: Scene) -> None:
-        async with program(here.network, "keeper", PLAN) as keeper, anyio.create_task_group() as group:
+def test_throttled_scrub_does_not_delay_heals(caplog: pytest.LogCaptureFixture) -> None:
+    async def act(site: Scene) -> None:
+        async with program(site.network, "keeper", PLAN) as keeper, anyio.create_task_group() as group:
             afr = keeper.volume.graph.find(Afr)[0]
-            group.start_soon(partial(afr.crawler.heal, None, True, pace=Slow()))
+            group.start_soon(partial(afr.crawler.heal, None, True, pace=SlowThrottle()))
             await anyio.sleep(30)
-            here.user.b.refuse = lambda fop, args: fail(errno.EIO) if fop == "writev" else None
-            await here.user.volume.write_bytes("/7", b"new")
+            site.user.b.refuse = lambda fop, args: fail(errno.EIO) if fop == "writev" else None
+            await site.user.volume.write_bytes("/7", b"new")
             await anyio.sleep(15)
-            assert here.equal
+            assert site.equal
             group.cancel_scope.cancel()
 
-    assert told(caplog, act) == ["healed"]
+    assert event_kinds(caplog, act) == ["healed"]

@@ -43,7 +43,7 @@ def events(caplog):
         ([mirror({"conflicts": 1}, misses=1)] * 4, []),
     ],
 )
-async def test_each_change_is_one_event(polls, expected, events):
+async def test_standby_emits_one_event_per_status_change(polls, expected, events):
     log = StatusEvents(SPEC, HealReporter(Graph(Memory("m")), SPEC, {}), anyio.current_time)
     for tree in polls:
         log.update(tree)
@@ -52,7 +52,7 @@ async def test_each_change_is_one_event(polls, expected, events):
     assert events() == expected
 
 
-async def test_an_owner_that_does_not_reply_counts_as_down(events, monkeypatch):
+async def test_owner_that_does_not_reply_counts_as_down(events, monkeypatch):
     monkeypatch.setattr("volgraph.daemon.standby.ask", lambda *_: anyio.sleep_forever())
     standby = Standby(Graph(Memory("m")), SPEC)
     async with anyio.create_task_group() as tasks:

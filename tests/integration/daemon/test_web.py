@@ -1,4 +1,4 @@
-"""The page that shows how a volume is, in a real browser and for programs. Nothing of a foreign page may read it."""
+"""The status page, its JSON and its metrics, also in a real browser. No other origin may read them."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ from volgraph.testing import SimNetwork, run, simulated
 from volgraph.translators import Afr, Memory
 
 pytestmark = pytest.mark.anyio
-SHOWN_AT_80 = attrs.evolve(PLAN, http=("host", 80))
-SHOWN = attrs.evolve(PLAN, http=("127.0.0.1", 0))
+PORT_80_PLAN = attrs.evolve(PLAN, http=("host", 80))
+HTTP_PLAN = attrs.evolve(PLAN, http=("127.0.0.1", 0))
 
 
 @pytest.fixture
@@ -42,132 +42,134 @@ def anyio_backend() -> str:
 
 
 @attrs.define
-class Shown:
+class StatusPage:
     volume: Volume
     a: Switch
     b: Switch
     url: str
 
-    async def ask(self, path: str, method: str = "GET", **headers: str) -> tuple[int, str, dict[str, str]]:
-        return await run_sync(self._ask, path, method, headers)
+    async def request(self, path: str, method: str = "GET", **headers: str) -> tuple[int, str, dict[str, str]]:
+        return await run_sync(self._request, path, method, headers)
 
-    def _ask(self, path: str, method: str, headers: dict[str, str]) -> tuple[int, str, dict[str, str]]:
+    def _request(self, path: str, method: str, headers: dict[str, str]) -> tuple[int, str, dict[str, str]]:
         connection = http.client.HTTPConnection(urlsplit(self.url).netloc, timeout=30)
         connection.request(method, path, headers=headers)
-        answer = connection.getresponse()
-        text = answer.read().decode()
+        response = connection.getresponse()
+        text = response.read().decode()
         connection.close()
-        return answer.status, text, dict(answer.getheaders())
+        return response.status, text, dict(response.getheaders())
 
 
 @asynccontextmanager
-async def shown(**options: Any) -> AsyncIterator[Shown]:
+async def status_page(**options: Any) -> AsyncIterator[StatusPage]:
     a, b = (Switch(name, (Memory(f"{name}-disk"),)) for name in "ab")
-    async with Graph(Afr("photos", (a, b), **options)) as graph, kept(graph, SHOWN) as url:
+    async with Graph(Afr("photos", (a, b), **options)) as graph, kept(graph, HTTP_PLAN) as url:
         await graph.heard_from_all(HANG_SECONDS)
-        yield Shown(Volume(graph), a, b, url)
+        yield StatusPage(Volume(graph), a, b, url)
 
 
-async def edit_by_hand(copy: Switch, *names: bytes) -> None:
-    """Write a file on one copy alone."""
+async def edit_out_of_band(replica: Switch, *names: bytes) -> None:
+    """Write a file on one replica only."""
     gfid = ROOT_GFID
     for name in names:
-        gfid = (await copy.child.lookup(Call(), Loc(parent=gfid, name=name))).iatt.gfid
-    await copy.child.writev(Call(client=OUT_OF_BAND), Fd(gfid), b"by hand", 0)
+        gfid = (await replica.child.lookup(Call(), Loc(parent=gfid, name=name))).iatt.gfid
+    await replica.child.writev(Call(client=OUT_OF_BAND), Fd(gfid), b"by hand", 0)
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium: apt install chromium")
-async def test_a_browser_shows_a_copy_that_goes_and_is_healed_and_names_stay_text(tmp_path: Path) -> None:
-    async with shown() as here:
-        await here.volume.mkdir("/<b>x<")  # so that a path looks like HTML
+async def test_browser_shows_outage_heal_and_conflict_with_escaped_names(tmp_path: Path) -> None:
+    async with status_page() as page:
+        await page.volume.mkdir("/<b>x<")  # so that a path looks like HTML
 
         def sentence(text: str) -> str:
             return f"document.querySelector('h1').textContent.includes({json.dumps(text)})"
 
         with browser(tmp_path / "profile") as tab:
 
-            async def see(what: Callable[..., Any], *args: object) -> Any:
+            async def in_thread(what: Callable[..., Any], *args: object) -> Any:
                 return await run_sync(partial(what, *args))
 
-            await see(tab.open, here.url)
-            await see(tab.wait_for, sentence("photos: healthy"))
-            here.b.turn(False)
-            await here.volume.write_bytes("/<b>x</b>", b"new")
-            await see(tab.wait_for, sentence("replica b is offline"))
+            await in_thread(tab.open, page.url)
+            await in_thread(tab.wait_for, sentence("photos: healthy"))
+            page.b.turn(False)
+            await page.volume.write_bytes("/<b>x</b>", b"new")
+            await in_thread(tab.wait_for, sentence("replica b is offline"))
             of_b = "[...document.querySelectorAll('svg g')].find(box => box.querySelector('.name').textContent === 'b')"
-            assert await see(tab.evaluate, f"{of_b}.className.baseVal.trim()") == "down"
-            gate = Gate(here.b, "writev")
-            here.b.turn(True)
-            await see(tab.wait_for, r"/^\s*\d+ of \d+ healed/.test(document.querySelector('#progress').innerText)")
+            assert await in_thread(tab.evaluate, f"{of_b}.className.baseVal.trim()") == "down"
+            gate = Gate(page.b, "writev")
+            page.b.turn(True)
+            await in_thread(
+                tab.wait_for, r"/^\s*\d+ of \d+ healed/.test(document.querySelector('#progress').innerText)"
+            )
             gate.open()
-            await see(tab.wait_for, "document.querySelector('#events').innerText.includes('/<b>x</b> on b')")
-            await see(tab.wait_for, sentence("photos: healthy"))
-            assert await see(tab.evaluate, "document.querySelectorAll('b').length") == 0
-            await edit_by_hand(here.b, b"<b>x<", b"b>")
-            assert not (await here.volume.heal(verify=True)).clean
-            await see(tab.wait_for, sentence("1 conflict"))
+            await in_thread(tab.wait_for, "document.querySelector('#events').innerText.includes('/<b>x</b> on b')")
+            await in_thread(tab.wait_for, sentence("photos: healthy"))
+            assert await in_thread(tab.evaluate, "document.querySelectorAll('b').length") == 0
+            await edit_out_of_band(page.b, b"<b>x<", b"b>")
+            assert not (await page.volume.heal(verify=True)).clean
+            await in_thread(tab.wait_for, sentence("1 conflict"))
             commands = "[...document.querySelectorAll('#decisions code')].map(each => each.textContent)"
-            assert await see(tab.evaluate, commands) == [
-                f"volgraph resolve 'm.vol:/<b>x</b>' source={copy}" for copy in "ab"
+            assert await in_thread(tab.evaluate, commands) == [
+                f"volgraph resolve 'm.vol:/<b>x</b>' source={replica}" for replica in "ab"
             ]
-            await here.volume.heal("/<b>x</b>", resolve="source=a")
-            await see(tab.wait_for, "document.querySelector('#decisions').hidden")
+            await page.volume.heal("/<b>x</b>", resolve="source=a")
+            await in_thread(tab.wait_for, "document.querySelector('#decisions').hidden")
             loaded = "performance.getEntriesByType('resource').every(each => each.name.startsWith(location.origin))"
-            assert await see(tab.evaluate, loaded)
+            assert await in_thread(tab.evaluate, loaded)
 
 
-async def test_programs_read_the_same() -> None:
-    async with shown() as here:
-        here.b.turn(False)
-        await here.volume.write_bytes("/f", b"new")
-        status, text, headers = await here.ask("/health.json")
+async def test_json_and_metrics_report_degraded_mirror() -> None:
+    async with status_page() as page:
+        page.b.turn(False)
+        await page.volume.write_bytes("/f", b"new")
+        status, text, headers = await page.request("/health.json")
         health = json.loads(text)
 
         assert (status, headers["Content-Type"]) == (200, "application/json")
         assert (health["verdict"], health["children"][1]["state"]) == ("degraded", "down")
         assert health["events"][0]["text"] == "photos: replica b went offline: switched off"
-        _, metrics, _ = await here.ask("/metrics")
+        _, metrics, _ = await page.request("/metrics")
         assert 'volgraph_up{node="b",type="' in metrics
         assert 'volgraph_verdict{verdict="degraded"} 1\n' in metrics
 
 
-async def test_the_first_look_after_a_change_shows_it() -> None:
-    async with shown() as here:
+async def test_first_request_after_state_change_reflects_it() -> None:
+    async with status_page() as page:
 
-        async def look() -> tuple[str, bool]:
-            _, text, _ = await here.ask("/metrics")
-            health = json.loads((await here.ask("/health.json"))[1])
+        async def poll() -> tuple[str, bool]:
+            _, text, _ = await page.request("/metrics")
+            health = json.loads((await page.request("/health.json"))[1])
             return health["verdict"], re.search(r'volgraph_up\{node="b",.*\} 1\n', text) is not None
 
-        assert await look() == ("healthy", True)
-        here.b.turn(False)
-        assert await look() == ("degraded", False)
-        here.b.turn(True)
-        assert await look() == ("healthy", True)
+        assert await poll() == ("healthy", True)
+        page.b.turn(False)
+        assert await poll() == ("degraded", False)
+        page.b.turn(True)
+        assert await poll() == ("healthy", True)
 
 
 @pytest.mark.both_loops
-async def test_a_look_does_not_wait_for_a_server_that_hangs() -> None:
-    async with shown() as here:
-        await here.ask("/health.json")
-        gate = Gate(here.b, "lookup", "getxattr", "xattrop")
-        here.a.turn(False)  # an event: new answers are wanted
+async def test_health_request_does_not_wait_for_hung_replica() -> None:
+    async with status_page() as page:
+        await page.request("/health.json")
+        gate = Gate(page.b, "lookup", "getxattr", "xattrop")
+        page.a.turn(False)  # this event triggers a new probe
         with anyio.fail_after(HANG_SECONDS):
-            health = json.loads((await here.ask("/health.json"))[1])
+            health = json.loads((await page.request("/health.json"))[1])
         assert gate.count
         assert [child["state"] for child in health["children"]] == ["down", "up"]
         gate.open()
 
 
-@pytest.mark.parametrize("by_itself", [True, False])
-async def test_a_heal_is_offered_only_if_the_mirror_does_not_heal_by_itself(by_itself: bool) -> None:
-    async with shown(self_heal_daemon=by_itself) as here:
-        here.b.turn(False)
-        await here.volume.write_bytes("/f", b"new")
-        health = json.loads((await here.ask("/health.json"))[1])
+@pytest.mark.parametrize("self_heals", [True, False])
+async def test_page_suggests_heal_only_without_self_heal_daemon(self_heals: bool) -> None:
+    async with status_page(self_heal_daemon=self_heals) as page:
+        page.b.turn(False)
+        await page.volume.write_bytes("/f", b"new")
+        health = json.loads((await page.request("/health.json"))[1])
 
         assert health["verdict"] == "degraded"
-        assert [each["line"] for each in health["commands"]] == ([] if by_itself else ["volgraph heal m.vol"])
+        assert [each["line"] for each in health["commands"]] == ([] if self_heals else ["volgraph heal m.vol"])
 
 
 @pytest.mark.parametrize(
@@ -184,11 +186,9 @@ async def test_a_heal_is_offered_only_if_the_mirror_does_not_heal_by_itself(by_i
         ("/../keep.py", "GET", "localhost", 404),
     ],
 )
-async def test_only_a_request_to_this_machine_by_its_own_name_is_answered(
-    path: str, method: str, host: str, status: int
-) -> None:
-    async with shown() as here:
-        found, text, headers = await here.ask(path, method, Host=host)
+async def test_server_validates_host_header_method_and_path(path: str, method: str, host: str, status: int) -> None:
+    async with status_page() as page:
+        found, text, headers = await page.request(path, method, Host=host)
 
         assert found == status
         assert headers["Content-Security-Policy"].startswith("default-src 'none'; script-src 'self';")
@@ -198,7 +198,7 @@ async def test_only_a_request_to_this_machine_by_its_own_name_is_answered(
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize(
-    ("sent", "answer"),
+    ("sent", "response"),
     [
         (b"GET / HTTP/1.1\r\n\r\n", b"HTTP/1.1 400 "),
         (b"GET / HTTP/1.1\r\nHost: localhost\r\nHost: evil.example\r\n\r\n", b"HTTP/1.1 400 "),
@@ -206,13 +206,13 @@ async def test_only_a_request_to_this_machine_by_its_own_name_is_answered(
         (b"GET /" + b"x" * HEAD_BYTES_MAX, b"HTTP/1.1 431 "),
     ],
 )
-async def test_a_bad_request_gets_an_answer_and_the_next_one_too(sent: bytes, answer: bytes) -> None:
-    async with shown() as here:
-        place = urlsplit(here.url)
+async def test_malformed_request_gets_error_and_server_continues(sent: bytes, response: bytes) -> None:
+    async with status_page() as page:
+        place = urlsplit(page.url)
         async with await anyio.connect_tcp(str(place.hostname), place.port or 0) as stream:
             await stream.send(sent)
-            assert (await stream.receive()).startswith(answer)
-        assert (await here.ask("/"))[0] == 200
+            assert (await stream.receive()).startswith(response)
+        assert (await page.request("/"))[0] == 200
 
 
 async def exchange(url: str, request: bytes) -> tuple[bytes, bytes]:
@@ -242,9 +242,9 @@ async def exchange(url: str, request: bytes) -> tuple[bytes, bytes]:
         (b"HEAD / HTTP/1.1", 400),
     ],
 )
-async def test_requests_of_simple_clients(sent: bytes, status: int) -> None:
-    async with shown() as here:
-        head, body = await exchange(here.url, sent + b"\r\n\r\n")
+async def test_minimal_http_requests_get_expected_status(sent: bytes, status: int) -> None:
+    async with status_page() as page:
+        head, body = await exchange(page.url, sent + b"\r\n\r\n")
 
     assert int(head.split()[1]) == status
     assert b"Allow: GET, HEAD" in head.split(b"\r\n")
@@ -252,23 +252,23 @@ async def test_requests_of_simple_clients(sent: bytes, status: int) -> None:
 
 
 async def test_silent_connections_do_not_block_a_scrape() -> None:
-    async with shown() as here, AsyncExitStack() as silent:
+    async with status_page() as page, AsyncExitStack() as silent:
         for _ in range(CONNECTIONS_MAX):
-            await silent.enter_async_context(await anyio.connect_tcp("127.0.0.1", urlsplit(here.url).port or 0))
+            await silent.enter_async_context(await anyio.connect_tcp("127.0.0.1", urlsplit(page.url).port or 0))
 
-        assert (await here.ask("/metrics"))[0] == 200
+        assert (await page.request("/metrics"))[0] == 200
 
 
 async def test_metrics_escape_a_name_that_is_not_utf8() -> None:
-    async with Graph(Afr("m", (Memory("caf\udce9"), Memory("b")))) as graph, kept(graph, SHOWN) as url:
+    async with Graph(Afr("m", (Memory("caf\udce9"), Memory("b")))) as graph, kept(graph, HTTP_PLAN) as url:
         _, body = await exchange(url, b"GET /metrics HTTP/1.0\r\n\r\n")
 
     assert r'volgraph_up{node="caf\\xe9",' in body.decode()
     assert "\nvolgraph_good_replicas 2\n" in body.decode()
 
 
-async def test_a_port_that_is_taken_is_an_error_with_a_hint() -> None:
-    async with shown() as first:
+async def test_busy_http_port_raises_error_with_hint() -> None:
+    async with status_page() as first:
         plan = attrs.evolve(PLAN, http=("127.0.0.1", urlsplit(first.url).port))
         with pytest.raises(OSError, match="--http") as caught:
             async with Graph(Memory("m")) as graph, kept(graph, plan):
@@ -276,28 +276,28 @@ async def test_a_port_that_is_taken_is_an_error_with_a_hint() -> None:
         assert caught.value.errno == errno.EADDRINUSE
 
 
-def test_a_visitor_who_says_nothing_is_shown_out() -> None:
-    class Silent:
-        ended_at = 0.0
+def test_server_closes_idle_and_excess_connections() -> None:
+    class IdleClient:
+        closed_at = 0.0
 
         def received(self, data: object) -> None:
-            raise AssertionError("nothing was asked")
+            raise AssertionError("no request was sent")
 
         def drained(self) -> None:
             pass
 
         def lost(self, error: OSError | None) -> None:
-            self.ended_at = Clock().monotonic()
+            self.closed_at = Clock().monotonic()
 
     async def main() -> None:
-        network, visitors = SimNetwork(seed=1), [Silent() for _ in range(CONNECTIONS_MAX + 1)]
-        async with Graph(Memory("m"), simulated(1, "host", network)) as graph, kept(graph, SHOWN_AT_80):
-            for visitor in visitors:
-                await network.at("visitor").connect("host", 80, visitor)
+        network, clients = SimNetwork(seed=1), [IdleClient() for _ in range(CONNECTIONS_MAX + 1)]
+        async with Graph(Memory("m"), simulated(1, "host", network)) as graph, kept(graph, PORT_80_PLAN):
+            for client in clients:
+                await network.at("visitor").connect("host", 80, client)
             await anyio.sleep(100)
-        early, *others = sorted(visitors, key=lambda visitor: visitor.ended_at)
-        assert early is visitors[0]  # there were too many, and it was the oldest
-        assert early.ended_at < CONNECTION_SECONDS
-        assert all(CONNECTION_SECONDS <= visitor.ended_at < 40 for visitor in others)
+        early, *others = sorted(clients, key=lambda client: client.closed_at)
+        assert early is clients[0]  # there were too many, and it was the oldest
+        assert early.closed_at < CONNECTION_SECONDS
+        assert all(CONNECTION_SECONDS <= client.closed_at < 40 for client in others)
 
     run(main, seed=1)

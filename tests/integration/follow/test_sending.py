@@ -95,7 +95,7 @@ async def diagnosis(volume):
 
 
 @virtual_time
-async def test_old_versions_stay_for_keep_and_an_idle_process_expires_them(site):
+async def test_idle_process_expires_old_versions_after_keep_period(site):
     async with opened(site, delay=5, keep="6h", scan_interval="30d") as volume:
         before = await send(volume, edited=b"old", removed=b"12345")
         await anyio.sleep(7 * HOUR)
@@ -149,7 +149,7 @@ async def test_version_that_was_stable_before_its_upload_is_not_thinned():
 
 
 @virtual_time
-async def test_rename_adds_no_history_and_the_old_name_outlives_the_new_one(site):
+async def test_rename_adds_no_history_and_old_name_stays_restorable(site):
     async with opened(site) as volume:
         before = await send(volume, a=b"old")
         await volume.rename("/a", "/b")
@@ -182,7 +182,7 @@ async def test_old_version_stays_in_place_if_the_store_cannot_copy(uploads):
 
 @virtual_time
 @pytest.mark.parametrize("site", ["bucket", "bucket+key"], indirect=True)
-async def test_object_that_the_index_has_lost_stays_for_keep(site):
+async def test_unindexed_object_is_retained_for_keep_period(site):
     async with opened(site) as volume:
         await send(volume)
         await send(volume, f=b"the last copy")
@@ -282,7 +282,7 @@ def set_quota(site, quota):
 
 
 @virtual_time
-async def test_keep_0_frees_the_copy_that_a_failed_upload_has_left():
+async def test_zero_keep_frees_leftover_of_failed_upload():
     site, new = Site(), noise(2, 40 * KIB)
     set_quota(site, 60 * KIB)
     async with opened(site) as volume:
@@ -324,7 +324,7 @@ def test_keep_requires_a_unit_in_text_but_not_as_a_number(tmp_path):
 
 @virtual_time
 @pytest.mark.parametrize("keep", [0, "7d"])
-async def test_restore_tolerates_the_uploads_of_the_round_that_it_cancels(key_file, keep):
+async def test_restore_tolerates_uploads_of_the_round_it_cancels(key_file, keep):
     site = Site(key_file=key_file, keep=keep, rate=10 * KIB)
     async with opened(site, delay=5) as volume:
         await send(volume, f=b"1")
@@ -347,7 +347,7 @@ async def test_restore_tolerates_the_uploads_of_the_round_that_it_cancels(key_fi
 
 @virtual_time
 @pytest.mark.parametrize("site", ["bucket", "bucket+key"], indirect=True)
-async def test_each_lost_or_damaged_copy_of_a_record_is_tolerated_and_repaired(site):
+async def test_damaged_metadata_record_is_tolerated_and_repaired(site):
     async with opened(site) as volume:
         await send(volume, f=b"1")
         await send(volume, f=b"2")
@@ -363,7 +363,7 @@ async def test_each_lost_or_damaged_copy_of_a_record_is_tolerated_and_repaired(s
 
 @virtual_time
 @pytest.mark.parametrize(("scan_interval", "wait"), [("10m", 11 * MINUTE), ("30d", DAY + MINUTE)])
-async def test_idle_process_compares_the_listing(scan_interval, wait):
+async def test_idle_process_detects_objects_missing_from_target(scan_interval, wait):
     site = Site(delay=5, scan_interval=scan_interval)
     async with opened(site) as volume:
         await send(volume, f=b"x")
@@ -381,7 +381,7 @@ async def test_idle_process_compares_the_listing(scan_interval, wait):
 
 
 @virtual_time
-async def test_archived_index_is_replaced_and_stays_for_keep(uploads):
+async def test_archived_index_is_replaced_and_retained_for_keep_period(uploads):
     site = Site()
     async with opened(site) as volume:
         await send(volume, old=b"1")
@@ -455,7 +455,7 @@ async def test_log_rotation_uploads_only_the_new_log(site, keep, uploads):
 
 @virtual_time
 @pytest.mark.parametrize("site", ["volume", "volume+key"], indirect=True)
-async def test_moved_target_keeps_its_history_and_gets_only_what_differs(site, uploads):
+async def test_moved_target_keeps_history_and_gets_only_changes(site, uploads):
     async with opened(site) as volume:
         before = await send(volume, same=b"1", edited=b"2", removed=b"3", removed_later=b"4")
         await send(volume, removed=None)
@@ -477,7 +477,7 @@ async def test_moved_target_keeps_its_history_and_gets_only_what_differs(site, u
 
 
 @attrs.define(eq=False)
-class Faulty(Translator):
+class CorruptsOrDenies(Translator):
     """Can return damaged contents, and refuse access to one directory."""
 
     is_rotten: bool = False
@@ -499,7 +499,7 @@ class Faulty(Translator):
 
 
 def faulty(site, **faults):
-    return site.open_over(Faulty("faulty", [Memory("m", store=site.disks[0])], **faults))
+    return site.open_over(CorruptsOrDenies("faulty", [Memory("m", store=site.disks[0])], **faults))
 
 
 @virtual_time

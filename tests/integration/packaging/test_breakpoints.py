@@ -33,7 +33,7 @@ def first_statement(file: str, function: str) -> int:
     return found.body[ast.get_docstring(found) is not None].lineno
 
 
-def test_pdb_stops_in_each_linked_package_and_in_a_fop_of_posix(tmp_path: Path) -> None:
+def test_pdb_stops_at_breakpoints_in_symlinked_packages(tmp_path: Path) -> None:
     (tmp_path / "brick").mkdir()
     (tmp_path / "program.py").write_text(PROGRAM)
     commands = [f"tbreak {ROOT / file}:{first_statement(file, function)}" for file, function in PLACES.items()]

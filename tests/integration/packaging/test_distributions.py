@@ -43,7 +43,7 @@ def messages(source: bytes) -> Iterator[str]:
     return (value for value in constants if isinstance(value, str))
 
 
-def test_the_sdist_has_the_manual_and_builds_a_wheel_that_does_not_refer_to_it(tmp_path: Path) -> None:
+def test_sdist_includes_manual_and_wheel_never_refers_to_it(tmp_path: Path) -> None:
     project = tmp_path / "checkout"
     shutil.copytree(ROOT, project, symlinks=True, ignore=UNTRACKED)
     files = [path for top in ("docs", "examples") for path in (project / top).rglob("*") if path.is_file()]
@@ -76,7 +76,7 @@ MISSPELLED = [
 ]
 
 
-def test_mypy_accepts_the_readme_and_rejects_misspelled_imports_of_the_wheel(tmp_path: Path) -> None:
+def test_mypy_on_wheel_accepts_readme_and_rejects_misspelled_imports(tmp_path: Path) -> None:
     shutil.copytree(ROOT, tmp_path / "checkout", symlinks=True, ignore=UNTRACKED)
     venv.create(tmp_path / "venv", symlinks=True)
     (packages,) = (tmp_path / "venv").glob("lib/*/site-packages")
@@ -99,5 +99,5 @@ def test_mypy_accepts_the_readme_and_rejects_misspelled_imports_of_the_wheel(tmp
 
 
 @pytest.mark.parametrize("name", translators.__all__)
-def test_what_explain_prints_refers_to_no_file_of_the_repository(name: str) -> None:
+def test_translator_docstrings_refer_to_no_repository_file(name: str) -> None:
     assert REPOSITORY_FILE.findall(inspect.getdoc(getattr(translators, name))) == []

@@ -135,7 +135,7 @@ def test_imports_point_to_lower_layers():
     assert [str(each) for each in all_imports() if not is_allowed(each)] == []
 
 
-def test_a_translator_package_is_imported_only_through_its_init():
+def test_translator_package_is_imported_only_through_its_init():
     foreign = [each for each in all_imports() if package_of(each.imported) not in (None, package_of(each.importer))]
 
     assert foreign
@@ -181,7 +181,7 @@ def test_no_code_tests_for_the_type_name_of_another_translator():
     assert found == []
 
 
-def test_imports_between_top_level_directories_are_absolute_and_others_have_at_most_two_dots():
+def test_relative_imports_stay_within_top_directory_and_two_levels():
     """The exception is `volgraph/__init__.py`, because the other directories are installed as its subpackages."""
     relative = [each for each in all_imports() if each.dots and each.importer != Path("volgraph/__init__.py")]
 
@@ -213,7 +213,7 @@ def documented_names() -> set[str]:
 
 
 @pytest.mark.parametrize("translator", PUBLIC_API_ONLY)
-def test_a_built_in_translator_uses_only_the_public_api(translator):
+def test_built_in_translator_uses_only_public_api(translator):
     parts = PUBLIC_API_ONLY[translator]
     for file in Path(translator), *(modules()[part] for part in parts):
         nodes, package = syntax_of(file), module_name(file).rpartition(".")[0]

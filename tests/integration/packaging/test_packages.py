@@ -1,4 +1,4 @@
-"""The list of packages in pyproject.toml, the folders, and the committed links say the same."""
+"""pyproject.toml, the package directories, the symlinks and the pins agree."""
 
 import os
 import re
@@ -21,39 +21,39 @@ ENTRY_POINTS = PYPROJECT["project"]["entry-points"]["volgraph.translators"]
 DOCS_PINS = "# only for make docs"
 
 
-def packages_below(package: str, folder: Path) -> list[str]:
+def packages_below(package: str, directory: Path) -> list[str]:
     """The package and all below it, by installed name. os.walk stays out of the links, as setuptools does."""
     found = []
-    for path, subfolders, files in os.walk(folder):
-        subfolders[:] = [name for name in subfolders if name != "__pycache__"]
+    for path, subdirectories, files in os.walk(directory):
+        subdirectories[:] = [name for name in subdirectories if name != "__pycache__"]
         if any(name.endswith(".py") for name in files):
             assert "__init__.py" in files, f"{path}: modules but no __init__.py"
-            found.append(".".join((package, *Path(path).relative_to(folder).parts)))
+            found.append(".".join((package, *Path(path).relative_to(directory).parts)))
     return found
 
 
-def test_every_package_of_the_tree_is_listed_once_and_sorted() -> None:
-    found = sorted(name for top, folder in PACKAGE_DIR.items() for name in packages_below(top, ROOT / folder))
+def test_pyproject_lists_every_package_once_in_order() -> None:
+    found = sorted(name for top, directory in PACKAGE_DIR.items() for name in packages_below(top, ROOT / directory))
 
     assert PYPROJECT["tool"]["setuptools"]["packages"] == found
 
 
 @pytest.mark.parametrize("package", LINKED)
-def test_a_link_below_volgraph_leads_to_the_folder_of_each_linked_package(package: str) -> None:
+def test_package_symlinks_point_to_their_directories(package: str) -> None:
     link = ROOT / package.replace(".", "/")
 
     assert link.is_symlink()
     assert os.readlink(link) == f"../{PACKAGE_DIR[package]}"
 
 
-def test_the_installed_entry_points_are_those_of_the_project_file() -> None:
+def test_installed_entry_points_match_pyproject() -> None:
     installed = {point.name: point.value for point in entry_points(group="volgraph.translators")}
 
     for name, value in ENTRY_POINTS.items():
         assert installed.get(name) == value, f"{name}: install the project again"
 
 
-def test_the_types_that_the_graph_finds_itself_are_the_declared_ones() -> None:
+def test_builtin_type_registry_matches_entry_points() -> None:
     assert {name: f"volgraph.translators.{place}" for name, place in BUILT_IN.items()} == ENTRY_POINTS
 
 
@@ -63,12 +63,12 @@ def test_every_entry_point_names_a_class_that_loads() -> None:
             assert isinstance(point.load(), type), point
 
 
-def test_type_checkers_are_told_that_the_package_is_typed() -> None:
+def test_package_ships_py_typed_marker() -> None:
     assert (ROOT / "volgraph" / "py.typed").is_file()
     assert "py.typed" in PYPROJECT["tool"]["setuptools"]["package-data"]["volgraph"]
 
 
-def test_the_pins_are_exact_versions_and_nothing_else() -> None:
+def test_pins_contain_only_exact_versions() -> None:
     lines = (ROOT / "pins.txt").read_text().splitlines()
     lines.remove(DOCS_PINS)
 
@@ -92,7 +92,7 @@ def test_only_make_docs_installs_the_docs_extra() -> None:
         ("programs", "universal-pathlib", (0, 3, 3)),  # earlier ones fail or misplace a write
     ],
 )
-def test_releases_that_are_known_not_to_work_are_excluded(extra: str, package: str, first_working: tuple) -> None:
+def test_lower_bounds_exclude_broken_dependency_releases(extra: str, package: str, first_working: tuple) -> None:
     bounds = dict(each.split(">=") for each in PYPROJECT["project"]["optional-dependencies"][extra])
 
     assert tuple(map(int, bounds[package].split("."))) >= first_working
@@ -100,7 +100,7 @@ def test_releases_that_are_known_not_to_work_are_excluded(extra: str, package: s
 
 @pytest.mark.parametrize("module", ["mutants", "power_loss_mutants"])
 @pytest.mark.parametrize("has_own_tests", [False, True])
-def test_outside_a_checkout_the_mutant_runners_print_one_line(module: str, has_own_tests: bool, tmp_path: Path) -> None:
+def test_mutant_runners_print_one_line_outside_a_checkout(module: str, has_own_tests: bool, tmp_path: Path) -> None:
     if has_own_tests:
         (tmp_path / "tests").mkdir()
         (tmp_path / "tests" / "__init__.py").write_text("raise RuntimeError('the tests of another project')")

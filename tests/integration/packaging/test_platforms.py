@@ -1,4 +1,4 @@
-"""On a system other than Linux, volgraph can be installed without harm and says why it cannot be used."""
+"""On a system other than Linux, volgraph installs harmlessly and reports why it cannot be used."""
 
 import os
 import subprocess
@@ -39,6 +39,7 @@ sys.platform = "win32"
 """,
 }
 MESSAGE = "volgraph requires Linux"
+KIT_ENTRY_POINTS = ("check_conformance", "check_consistency", "simulate", "check_crash_safety", "check_faults")
 
 
 @pytest.fixture(params=SYSTEMS)
@@ -53,14 +54,14 @@ def python(request, tmp_path):
     return run
 
 
-def test_the_package_imports_and_parses_specs(python):
+def test_package_imports_and_parses_specs_without_linux(python):
     spec = "volume a\n type storage/memory\nend-volume\n"
     done = python("-c", f"import volgraph; print(volgraph.__version__, type(volgraph.parse({spec!r})).__name__)")
 
     assert (done.stdout, done.stderr) == (f"{volgraph.__version__} Spec\n", "")
 
 
-def test_the_pytest_plugin_does_not_disturb_other_tests(python, tmp_path):
+def test_pytest_plugin_does_not_disturb_other_tests(python, tmp_path):
     """Without capture, for which pytest needs the real Windows."""
     (tmp_path / "test_other.py").write_text("def test_passes(): pass\ndef test_fails(): assert 1 == 2\n")
 
@@ -71,11 +72,11 @@ def test_the_pytest_plugin_does_not_disturb_other_tests(python, tmp_path):
     assert "volgraph" not in done.stdout + done.stderr
 
 
-def test_every_way_to_open_a_volume_says_that_linux_is_required(python):
+def test_every_entry_point_reports_that_linux_is_required(python):
     statements = [
         *(f"volgraph.{name}('a.vol')" for name in ("open", "open_sync", "connect", "connect_sync")),
         *(f"from volgraph.translators import {name}" for name in ("Afr", "Client", "Memory", "Posix")),
-        *(f"from volgraph.testing import {name}" for name in ("check", "hunt", "simulate", "survives", "sweep")),
+        *(f"from volgraph.testing import {name}" for name in KIT_ENTRY_POINTS),
         "from volgraph import Graph",
         "from volgraph import Volume",
         "import fsspec; fsspec.open('volgraph://a.vol:/file')",
@@ -93,13 +94,13 @@ for statement in {statements!r}:
     assert (done.stdout, done.stderr) == (f"True {MESSAGE}\n" * len(statements), "")
 
 
-def test_a_command_prints_one_line(python):
+def test_command_prints_one_line_error_without_linux(python):
     done = python("-m", "volgraph", "ls", "a.vol")
 
     assert (done.returncode, done.stdout, done.stderr) == (1, "", f"{MESSAGE}\n")
 
 
-def test_every_command_is_refused_but_help_works(python):
+def test_only_help_works_without_linux(python):
     code = f"from volgraph.command import main; print([main([name]) for name in {[*COMMANDS, '--help']!r}])"
     done = python("-c", code)
 
@@ -108,7 +109,7 @@ def test_every_command_is_refused_but_help_works(python):
     assert done.stdout.endswith(f"{[1] * len(COMMANDS) + [0]}\n")
 
 
-def test_a_python_without_the_errnos_of_linux_is_refused():
+def test_python_without_errnos_of_linux_is_refused():
     code = "import errno; del errno.EUCLEAN; from volgraph.translators import Memory"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
 

@@ -1,5 +1,4 @@
-"""A translator of somebody else's, as a distribution of its own: installed as any other, found by its entry point, and
-proved by its own tests."""
+"""A third-party translator as its own distribution: it installs, is found by its entry point, and passes its tests."""
 
 import os
 import shutil
@@ -10,26 +9,26 @@ from pathlib import Path
 from tests.support.paths import ROOT
 
 
-def run(*command: str | Path, folder: Path, path: Path | None = None) -> str:
+def run(*command: str | Path, directory: Path, path: Path | None = None) -> str:
     env = dict(os.environ)
     env.pop("PYTEST_ADDOPTS", None)
     if path is not None:
         env["PYTHONPATH"] = str(path)
-    done = subprocess.run([sys.executable, *map(str, command)], cwd=folder, env=env, capture_output=True, text=True)
+    done = subprocess.run([sys.executable, *map(str, command)], cwd=directory, env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
 
-def test_a_plugin_is_installed_found_and_proved_by_its_own_tests(tmp_path: Path) -> None:
+def test_example_plugin_installs_and_passes_its_own_tests(tmp_path: Path) -> None:
     project, site = tmp_path / "plugin", tmp_path / "site"
     shutil.copytree(ROOT / "examples" / "plugin", project, ignore=shutil.ignore_patterns("__pycache__"))
     build = ("build", "--build-lib", site, "egg_info", "--egg-base", site)  # what an installer does, without a network
     site.mkdir()
-    run("-c", "import setuptools; setuptools.setup()", "--quiet", *build, folder=project)
+    run("-c", "import setuptools; setuptools.setup()", "--quiet", *build, directory=project)
     (project / "meter.py").unlink()  # what is tested is what was installed
 
     # pytest succeeds only if it found tests.
-    run("-m", "pytest", "-q", "-p", "no:cacheprovider", "test_meter.py", folder=project, path=site)
-    shown = run("-m", "volgraph", "explain", "features/meter", folder=tmp_path, path=site)
+    run("-m", "pytest", "-q", "-p", "no:cacheprovider", "test_meter.py", directory=project, path=site)
+    shown = run("-m", "volgraph", "explain", "features/meter", directory=tmp_path, path=site)
 
     assert "Count the bytes read and written" in shown

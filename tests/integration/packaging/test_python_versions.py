@@ -2,15 +2,15 @@
 
 import os
 
-from volgraph.testing import survives
+from volgraph.testing import check_crash_safety
 
 
-def test_survives_records_what_a_link_to_a_symlink_really_links():
+def test_crash_check_records_hard_link_to_symlink():
     """`os.link` links the symlink on Python 3.11, and its target on 3.14."""
 
-    def work(folder):
-        (folder / "file").touch()
-        os.symlink("file", folder / "symlink")
-        os.link(folder / "symlink", folder / "link")
+    def work(directory):
+        (directory / "file").touch()
+        os.symlink("file", directory / "symlink")
+        os.link(directory / "symlink", directory / "link")
 
-    assert "3 calls" in str(survives(work, lambda *_: None))
+    assert "3 calls" in str(check_crash_safety(work, lambda *_: None))

@@ -48,7 +48,7 @@ def test_interrupted_append_is_whole_or_absent_after_the_next_append(cluster, mi
     assert two.read_bytes("/log") in (b"first\nlast\n", b"first\n" + interrupted + b"last\n")
 
 
-def test_strict_read_returns_an_existing_file_or_eio_after_overlapping_outages(cluster):
+def test_strict_read_after_overlapping_outages_returns_data_or_eio(cluster):
     vol = cluster.client(NO_HEALER, "strict-reads on")
     vol.mkdir("/new")
     vol.mkdir("/cur")
@@ -76,7 +76,7 @@ def test_strict_read_survives_the_loss_of_one_link(cluster):
         assert cluster.link(two, "a").triggered
 
 
-def test_reader_never_sees_a_hole_in_a_replica_that_missed_an_append(cluster):
+def test_reader_never_sees_hole_in_replica_that_missed_append(cluster):
     one, two = cluster.client(NO_HEALER), cluster.client(NO_HEALER)
     reader = cluster.client(NO_HEALER, "read-subvolume a")
     one.write_bytes("/log", b"first\n")

@@ -52,7 +52,7 @@ def test_suspended_client_does_not_block_a_directory(cluster):
     assert (vol.read_bytes("/one"), vol.read_bytes("/two")) == (b"1", b"2")
 
 
-def test_busy_sync_program_keeps_a_wanted_lock(cluster):
+def test_busy_sync_client_keeps_contended_lock(cluster):
     busy, other = cluster.client(ping=LEASE), cluster.client()
     with ThreadPoolExecutor() as pool, busy.open("/log", "ab") as file, file.lock():
         waiter = pool.submit(append_locked, other, b"second")
@@ -66,7 +66,7 @@ def test_busy_sync_program_keeps_a_wanted_lock(cluster):
 
 
 @pytest.mark.anyio
-async def test_blocked_event_loop_keeps_unwanted_locks_and_calls_in_flight(cluster):
+async def test_blocked_event_loop_keeps_uncontended_locks_and_pending_calls(cluster):
     spec = mirror_spec(cluster.ports, EAGER, ping=LEASE)
     async with volgraph.open(spec, wait=HANG_SECONDS) as vol, vol.open("/log", "ab") as file, file.lock():
         await file.write(b"1")
@@ -147,7 +147,7 @@ async def test_deferred_writes_are_not_repeated_after_a_lock_file_is_lost(cluste
     assert other.read_bytes("/file") == b"next holder"
 
 
-def test_suspended_process_loses_its_wanted_lock_on_a_shared_volume(tmp_path):
+def test_suspended_process_loses_contended_lock_on_shared_volume(tmp_path):
     spec = write_mirror_spec(tmp_path)
     shorten_lease = "from volgraph.translators.protocol.client import client; client.LEASE_SECONDS = 1"
     with ThreadPoolExecutor() as pool, volgraph.open_sync(spec) as owner, program(spec, shorten_lease) as other:

@@ -67,7 +67,7 @@ async def test_spec_that_loses_files_needs_anyway(spec, typo):
 
 
 @pytest.mark.parametrize("text", [SINGLE, POOL], ids=["single", "pool"])
-async def test_brick_can_move_with_its_files(spec, tmp_path, text):
+async def test_reload_accepts_brick_moved_with_its_files(spec, tmp_path, text):
     await fill(spec, text)
     async with volgraph.open(spec, reloadable=True) as vol:
         (tmp_path / "b").rename(tmp_path / "empty")

@@ -79,7 +79,7 @@ async def test_writers_continue_through_accepted_and_refused_specs(spec, tmp_pat
         assert {(tmp_path / brick / str(each)).read_bytes() for each in range(count)} == {b"small"}
 
 
-async def test_the_graph_looks_the_same_and_keeps_its_fast_paths(spec):
+async def test_reloadable_graph_keeps_its_shape_and_fast_paths(spec):
     seen = []
     for reloadable in (False, True):
         async with volgraph.open(spec, reloadable=reloadable) as vol:
@@ -92,7 +92,7 @@ async def test_the_graph_looks_the_same_and_keeps_its_fast_paths(spec):
         assert type(vol.graph.front.stat(Call(), ROOT_LOC)) is ReadyReply
 
 
-async def test_a_lock_is_kept_and_its_waiter_keeps_waiting(spec):
+async def test_reload_keeps_lock_and_its_waiter(spec):
     order = []
 
     async def wait():
@@ -116,7 +116,7 @@ async def test_a_lock_is_kept_and_its_waiter_keeps_waiting(spec):
     assert order == ["released", "granted"]
 
 
-async def test_a_released_lock_is_not_taken_again(spec):
+async def test_reload_does_not_reacquire_released_lock(spec):
     async with volgraph.open(spec, reloadable=True) as vol, vol.open("/db", "w") as one, vol.open("/db", "w") as two:
         async with one.lock():
             pass
@@ -124,7 +124,7 @@ async def test_a_released_lock_is_not_taken_again(spec):
         await take(two, wait=False)
 
 
-async def test_a_file_that_was_made_read_only_stays_writable_and_is_not_truncated(spec):
+async def test_reload_reopens_read_only_file_writable_without_truncating(spec):
     async with volgraph.open(spec, reloadable=True) as vol:
         async with vol.open("/file", "w", 0o444) as file:
             await file.write(b"one ")
@@ -150,7 +150,7 @@ async def test_each_unlinked_open_file_is_reported_once(spec, text, caplog):
             assert await errno_of(file.close()) == errno.ESTALE
 
 
-async def test_memory_and_volumes_that_are_not_reloadable_refuse(spec):
+async def test_memory_and_non_reloadable_volumes_refuse_reload(spec):
     memory = "volume m\n type storage/memory\nend-volume\n"
     async with volgraph.open(memory, reloadable=True) as vol:
         await vol.write_bytes("/file", b"kept")
@@ -162,7 +162,7 @@ async def test_memory_and_volumes_that_are_not_reloadable_refuse(spec):
         await volgraph.connect(Memory("m"), reloadable=True)
 
 
-async def test_an_invalid_or_unchanged_spec_stops_nothing(spec):
+async def test_invalid_or_unchanged_spec_leaves_graph_running(spec):
     async with volgraph.open(spec, reloadable=True) as vol:
         top = vol.graph.top
         with pytest.raises(volgraph.SpecError):
@@ -172,7 +172,7 @@ async def test_an_invalid_or_unchanged_spec_stops_nothing(spec):
         assert vol.graph.top is top
 
 
-async def test_a_spec_of_other_directories_is_refused_while_a_file_is_open(spec, tmp_path):
+async def test_reload_to_other_directories_is_refused_with_open_file(spec, tmp_path):
     for name in "ab":
         (tmp_path / "missing" / name).mkdir(parents=True)
     async with volgraph.open(spec, reloadable=True) as vol, vol.open("/file", "w") as file:
@@ -181,22 +181,22 @@ async def test_a_spec_of_other_directories_is_refused_while_a_file_is_open(spec,
     assert (tmp_path / "a/file").read_bytes() == b"still here"
 
 
-async def test_files_open_again_when_a_volume_that_was_down_comes_back(spec, tmp_path):
+async def test_open_files_recover_after_reload_during_outage(spec, tmp_path):
     async with volgraph.open(spec, reloadable=True) as vol:
         await vol.write_bytes("/file", b"data")
         async with vol.open("/file") as file:
             for name in "ab":
-                (tmp_path / name).rename(tmp_path / f"{name}-away")
+                (tmp_path / name).rename(tmp_path / f"{name}-offline")
             assert await errno_of(vol.reconfigure(OPTION)) == errno.ENOTCONN
             assert await errno_of(file.read()) == errno.ENOTCONN
             for name in "ab":
-                (tmp_path / f"{name}-away").rename(tmp_path / name)
+                (tmp_path / f"{name}-offline").rename(tmp_path / name)
             await vol._caller.check_for_disks()
             assert await vol.graph.up(60)
             assert await file.read() == b"data"
 
 
-async def test_a_replica_that_is_known_to_be_stale_does_not_serve_alone(spec, tmp_path):
+async def test_reload_never_leaves_stale_replica_serving_alone(spec, tmp_path):
     async with volgraph.open(spec, reloadable=True) as vol:
         await vol.write_bytes("/file", b"old")
         await vol.admin.eject("b")
@@ -206,7 +206,7 @@ async def test_a_replica_that_is_known_to_be_stale_does_not_serve_alone(spec, tm
 
 
 @pytest.mark.parametrize("is_online", [False, True])
-async def test_the_last_good_replica_cannot_be_removed(spec, is_online):
+async def test_last_good_replica_cannot_be_removed(spec, is_online):
     Path(spec).write_text(both := SPEC.replace("subvolumes", "option self-heal-daemon off\n subvolumes"))
     only_b = both.replace("subvolumes a b", "subvolumes b")
     async with volgraph.open(spec, reloadable=True) as vol:
@@ -253,7 +253,7 @@ class Buffer(Translator):
         return Acknowledged()
 
 
-async def test_buffered_writes_are_flushed_and_background_tasks_end(spec):
+async def test_reload_flushes_buffered_writes_and_stops_old_tasks(spec):
     async with volgraph.open(saved(on_top("test/buffer")), types={"test/buffer": Buffer}, reloadable=True) as vol:
         old = vol.graph.top
         async with vol.open("/file", "w") as file:
@@ -265,7 +265,7 @@ async def test_buffered_writes_are_flushed_and_background_tasks_end(spec):
         assert await vol.read_bytes("/file") == b"acknowledged"
 
 
-async def test_a_failed_flush_refuses_the_reload_and_reaches_the_application(spec):
+async def test_failed_flush_refuses_reload_and_reaches_application(spec):
     async with volgraph.open(saved(on_top("test/buffer")), types={"test/buffer": Buffer}, reloadable=True) as vol:
         async with vol.open("/file", "w") as file:
             await file.write(b"acknowledged")
@@ -298,7 +298,7 @@ STACKS = {
 
 
 @pytest.mark.parametrize("stack", STACKS)
-async def test_a_file_stays_open_through_a_translator_with_state(stack, spec, tmp_path):
+async def test_open_file_survives_reload_of_stateful_translator(stack, spec, tmp_path):
     (tmp_path / "c").mkdir()
     if stack == "cipher":
         await keygen("key")
@@ -358,7 +358,7 @@ class FirstPageOnly(Translator):
         return attrs.evolve(await self.child.readdir(call, fd, size, offset), end=False)
 
 
-async def test_listing_that_cannot_be_saved_is_not_cut_short_silently(spec, monkeypatch):
+async def test_listing_lost_in_reload_fails_instead_of_truncating(spec, monkeypatch):
     async with volgraph.open(saved(on_top("test/page")), types={"test/page": FirstPageOnly}, reloadable=True) as vol:
         await vol.write_bytes("/file", b"")
         front, fd = vol.graph.front, Fd(ROOT_GFID, is_dir=True)
@@ -372,7 +372,7 @@ async def test_listing_that_cannot_be_saved_is_not_cut_short_silently(spec, monk
         front.release(fd)
 
 
-async def test_a_wrong_key_is_refused(spec):
+async def test_reload_refuses_wrong_cipher_key(spec):
     await keygen("key")
     await keygen("other")
     async with volgraph.open(saved(STACKS["cipher"]), reloadable=True) as vol:
@@ -381,7 +381,7 @@ async def test_a_wrong_key_is_refused(spec):
         assert await vol.read_bytes("/file") == b"secret"
 
 
-async def test_a_trash_that_is_added_keeps_what_is_deleted_from_then_on(spec):
+async def test_trash_added_by_reload_keeps_later_deletions(spec):
     async with volgraph.open(spec, reloadable=True) as vol:
         await vol.makedirs("/d")
         await vol.write_bytes("/d/file", b"data")
@@ -402,7 +402,7 @@ class Hook(Translator):
         return await self.child.writev(call, fd, bytes(data).upper(), offset, flags)
 
 
-async def test_a_held_call_does_not_bypass_a_new_translator(spec, monkeypatch):
+async def test_held_call_does_not_bypass_new_translator(spec, monkeypatch):
     async def on_start():
         tasks.start_soon(vol.write_bytes, "/small", b"text")
         await anyio.wait_all_tasks_blocked()
@@ -414,7 +414,7 @@ async def test_a_held_call_does_not_bypass_a_new_translator(spec, monkeypatch):
         assert await vol.read_bytes("/small") == b"TEXT"
 
 
-async def test_the_bricks_stay_locked_and_a_plugin_that_fails_to_start_is_refused(spec, tmp_path, monkeypatch):
+async def test_failed_plugin_start_rolls_back_with_bricks_still_locked(spec, tmp_path, monkeypatch):
     def is_locked():
         with (tmp_path / "a/.glusterfs/volgraph.owner").open() as owner:
             try:
@@ -444,7 +444,7 @@ async def test_the_bricks_stay_locked_and_a_plugin_that_fails_to_start_is_refuse
     assert not is_locked()
 
 
-async def test_a_running_command_or_a_stuck_call_refuses_the_reload(spec, monkeypatch):
+async def test_running_command_or_stuck_call_refuses_reload(spec, monkeypatch):
     monkeypatch.setattr(reloading, "COMMANDS_SECONDS", 0.01)
     monkeypatch.setattr(exchange, "DRAIN_SECONDS", 0.01)
     async with volgraph.open(spec, reloadable=True) as vol:
@@ -456,7 +456,7 @@ async def test_a_running_command_or_a_stuck_call_refuses_the_reload(spec, monkey
         await vol.reconfigure(OPTION)
 
 
-async def test_a_reload_finishes_although_its_caller_is_cancelled_and_the_volume_closes(spec):
+async def test_reload_completes_despite_cancellation_and_close(spec):
     async with volgraph.open(spec, reloadable=True) as vol, anyio.create_task_group() as tasks:
         tasks.start_soon(vol.reconfigure, OPTION)
         while vol.graph.reloading is None:
@@ -497,7 +497,7 @@ end-volume
 """
 
 
-async def test_a_client_of_a_served_mirror_keeps_its_connection_file_and_lock(spec):
+async def test_server_reload_keeps_client_connection_file_and_lock(spec):
     served = SERVER.format(export="mirror")
     async with volgraph.open(saved(SPEC + served), reloadable=True) as server:
         client = CLIENT.format(port=server.graph.top.port, export="mirror")
@@ -540,7 +540,7 @@ async def test_volume_is_offline_while_neither_spec_starts(is_served, cure, spec
             assert await file.pread(4, 0) == b"DATA"
 
 
-async def test_a_servers_own_options_change_without_a_restart(spec):
+async def test_servers_own_options_change_without_restart(spec):
     served = SPEC + SERVER.format(export="mirror")
     async with volgraph.open(saved(served), reloadable=True) as server:
         node, mirror = server.graph.top, server.graph.node("mirror")
@@ -554,7 +554,7 @@ async def test_a_servers_own_options_change_without_a_restart(spec):
         assert server.graph.node("mirror") is mirror
 
 
-async def test_a_mirror_notices_that_a_server_has_switched_to_another_disk(spec, tmp_path):
+async def test_mirror_quarantines_server_reloaded_onto_blank_disk(spec, tmp_path):
     (tmp_path / "blank").mkdir()
     brick = "volume b\n type storage/posix\n option directory b\nend-volume\n" + SERVER.format(export="b")
     async with volgraph.open(saved(brick), reloadable=True) as server:
@@ -569,7 +569,7 @@ async def test_a_mirror_notices_that_a_server_has_switched_to_another_disk(spec,
             assert await vol.read_bytes("/file") == b"data"
 
 
-async def test_the_first_local_brick_of_a_client_gets_a_control_socket(spec, tmp_path):
+async def test_first_local_brick_added_by_reload_gets_control_socket(spec, tmp_path):
     brick = "volume {0}\n type storage/posix\n option directory {0}\nend-volume\n"
     async with volgraph.open(saved(brick.format("b") + SERVER.format(export="b"))) as server:
         far = CLIENT.format(port=server.graph.top.port, export="b")

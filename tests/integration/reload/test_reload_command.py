@@ -44,7 +44,7 @@ def findings(capfd, name):
 
 
 @pytest.mark.parametrize("title", RECIPES)
-def test_recipe_under_a_writer_that_is_attached_to_a_keeper(title, spec, tmp_path, capfd):
+def test_reload_recipe_loses_no_write_of_attached_client(title, spec, tmp_path, capfd):
     with service("keep", "photos.vol", cwd=tmp_path), volgraph.open_sync(spec) as vol:
         with vol.open("/log", "a") as log, log.lock(), Writer(log.write) as writer:
             follow_recipe(title, tmp_path, writer, capfd)
@@ -55,13 +55,13 @@ def test_recipe_under_a_writer_that_is_attached_to_a_keeper(title, spec, tmp_pat
         assert (tmp_path / disk / "photos/log").read_bytes() == writer.data
 
 
-def test_the_python_example(spec, tmp_path):
+def test_reload_guide_python_example_keeps_file_open(spec, tmp_path):
     (example,) = (text for language, text in code_blocks("docs/guide/reload.md") if language == "python")
     exec(example, {})
     assert (tmp_path / "b/photos/log").read_bytes() == b"before\nafter\n"
 
 
-def test_a_refused_spec_leaves_the_old_one_running(spec, tmp_path, capfd):
+def test_refused_spec_leaves_old_one_running(spec, tmp_path, capfd):
     good = spec.read_text()
     assert main(["reload", "photos.vol"]) == 1  # nothing runs it
     with service("keep", "photos.vol", cwd=tmp_path), volgraph.open_sync(spec) as vol:
@@ -102,7 +102,7 @@ def test_attached_process_gets_the_owners_refusal_and_warnings(spec, tmp_path, c
         assert vol.probe().name == "top"
 
 
-def test_a_spec_with_parameters_behind_a_relative_symlink(spec, tmp_path, capfd):
+def test_reload_finds_parameterized_spec_behind_relative_symlink(spec, tmp_path, capfd):
     (tmp_path / "etc").mkdir()
     first = spec.read_text().replace(f"{tmp_path}/", "${disks}/")
     (tmp_path / "one.vol").write_text(first)
@@ -120,7 +120,7 @@ def test_a_spec_with_parameters_behind_a_relative_symlink(spec, tmp_path, capfd)
         assert main(["reload", "one.vol"]) == 1
 
 
-def test_an_attached_process_reloads_the_owner_and_its_successor_has_the_new_spec(spec, tmp_path):
+def test_successor_inherits_spec_reloaded_by_attached_process(spec, tmp_path):
     with service("keep", "photos.vol", cwd=tmp_path) as keeper, program(str(spec)) as bystander:
         with volgraph.open_sync(spec, reloadable=True) as vol:
             with pytest.raises(OSError, match="not up"):
@@ -138,7 +138,7 @@ def test_an_attached_process_reloads_the_owner_and_its_successor_has_the_new_spe
 
 
 @pytest.mark.parametrize("top", ["mirror", "trash"])
-def test_a_waiting_keeper_takes_over_with_the_reloaded_spec(top, spec, tmp_path, capfd):
+def test_waiting_keeper_takes_over_with_reloaded_spec(top, spec, tmp_path, capfd):
     with ExitStack() as later, ExitStack() as owner:
         vol = owner.enter_context(volgraph.open_sync(spec, reloadable=True))
         keeper = later.enter_context(service("keep", "photos.vol", "--http", "0", cwd=tmp_path))
@@ -153,7 +153,7 @@ def test_a_waiting_keeper_takes_over_with_the_reloaded_spec(top, spec, tmp_path,
         assert findings(capfd, spec) == []
 
 
-def test_a_keeper_that_takes_over_warns_of_an_edit(spec, tmp_path):
+def test_keeper_that_takes_over_warns_of_edit(spec, tmp_path):
     with ExitStack() as owner:
         owner.enter_context(volgraph.open_sync(spec))
         with service("keep", "photos.vol", "--http", "0", cwd=tmp_path) as keeper:
@@ -163,14 +163,14 @@ def test_a_keeper_that_takes_over_warns_of_an_edit(spec, tmp_path):
             assert "volgraph reload" in keeper.log.read_text()
 
 
-def test_an_owner_that_is_not_reloadable_refuses(spec):
+def test_non_reloadable_owner_refuses_reload(spec):
     with program(str(spec)), volgraph.open_sync(spec, reloadable=True) as vol:
         with pytest.raises(OSError, match="reloadable") as caught:
             vol.reconfigure(spec.read_text().replace(*OPTION))
         assert caught.value.errno == errno.EOPNOTSUPP
 
 
-def test_an_owner_takes_no_spec_from_another_user(spec):
+def test_owner_refuses_spec_from_another_user(spec):
     reloadable = "import functools\nvolgraph.open_sync = functools.partial(volgraph.open_sync, reloadable=True)"
     with program(str(spec), STRANGER + reloadable), volgraph.open_sync(spec, reloadable=True) as vol:
         with pytest.raises(PermissionError, match="another user"):
@@ -178,7 +178,7 @@ def test_an_owner_takes_no_spec_from_another_user(spec):
         assert vol.probe().is_up
 
 
-def test_a_server_reloads_on_sighup_under_a_remote_writer(spec, tmp_path):
+def test_server_reloads_on_sighup_under_remote_writer(spec, tmp_path):
     server = "volume s\n type protocol/server\n option listen-port 0\n option auth.addr.mirror.allow 127.0.0.1\n"
     spec.write_text(f"{spec.read_text()}{server} subvolumes mirror\nend-volume\n")
     with service("serve", "photos.vol", cwd=tmp_path) as process:
@@ -212,7 +212,7 @@ def test_nohup_ignores_sighup(spec, tmp_path, capfd):
     assert process.returncode == 0
 
 
-def test_a_malformed_request_does_not_stop_the_process(spec, tmp_path):
+def test_malformed_request_does_not_stop_process(spec, tmp_path):
     with service("keep", "photos.vol", cwd=tmp_path):
         (runner,) = runners_of("photos.vol")
         for request in (b"\xff\n", b"[]\n", b'{"request": "reload"}\n'):

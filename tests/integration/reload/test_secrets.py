@@ -17,7 +17,7 @@ from volgraph.translators.common.encryption import new_key_file
 pytestmark = pytest.mark.anyio
 
 
-class Broken(Translator):
+class FailsToStart(Translator):
     async def start(self):
         raise fail(errno.EDOM)
 
@@ -77,9 +77,9 @@ async def assert_refused(vol, text, code):
     assert caught.value.errno == code
 
 
-async def test_missing_secret_stops_no_node_and_a_rollback_does_not_need_it(stack):
+async def test_missing_secret_refuses_reload_and_rollback_reuses_old_one(stack):
     text, secret = stack
-    async with volgraph.open(text, types={"test/broken": Broken}, reloadable=True) as vol:
+    async with volgraph.open(text, types={"test/broken": FailsToStart}, reloadable=True) as vol:
         await assert_works(vol, "/before")
         top, moved = vol.graph.top, secret.rename(secret.with_name("moved"))
 

@@ -23,9 +23,9 @@ def _photos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bricks = "".join(volume(name, "storage/posix", {"directory": name}) for name in "ab")
     Path("p.vol").write_text(bricks + volume("mirror", "cluster/afr", {"self-heal-daemon": "off"}, "a", "b"))
     with volgraph.open_sync("p.vol") as vol:
-        for folder in ("/trip", "/2019"):
-            vol.mkdir(folder)
-            vol.write_bytes(f"{folder}/1.jpg", b"photo")
+        for directory in ("/trip", "/2019"):
+            vol.mkdir(directory)
+            vol.write_bytes(f"{directory}/1.jpg", b"photo")
 
 
 @contextmanager

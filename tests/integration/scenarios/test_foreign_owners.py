@@ -23,8 +23,8 @@ MIRROR += "volume top\n type cluster/afr\n subvolumes a b\nend-volume\n"
 
 @pytest.fixture(autouse=True)
 def disks(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    with users_folder() as folder:
-        monkeypatch.chdir(folder)
+    with users_folder() as directory:
+        monkeypatch.chdir(directory)
         os.makedirs("a/d")
         os.mkdir("b")
         Path("a/d/f").write_text("text")

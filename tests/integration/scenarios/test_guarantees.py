@@ -208,7 +208,7 @@ def test_read_fails_until_only_current_replica_returns(options: dict[str, Any]) 
 
 
 async def written_on_every_side(options: dict[str, Any]) -> tuple[list[int], int]:
-    """One client per replica writes while it reaches only that replica. Then a client that reaches all opens the file."""
+    """Each replica is written by a client that reaches only it. Then a client that reaches all opens the file."""
     copies = options["copies"]
     async with stage(clients=copies + 1, **options) as clients:
         *writers, reader = clients
@@ -251,7 +251,7 @@ def test_three_replicas_with_strict_reads_refuse_minority_writes() -> None:
     run_simulated(scenario)
 
 
-# --- availability ---
+# --- availability -----------------------------------------------------------------------------------------------------
 
 
 def available_without(options: dict[str, Any], *offline: int) -> bool:
@@ -300,7 +300,7 @@ def test_three_replicas_are_unavailable_with_two_offline(left: int) -> None:
     assert not available_without(STRICT, *offline)
 
 
-# --- warnings of `volgraph check` ---
+# --- warnings of `volgraph check` -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

@@ -49,12 +49,12 @@ class Workload(threading.Thread):
             self.error = error
 
     def _change(self, volume: volgraph.VolumeSync) -> None:
-        folder, name = (f"/{self._random.randrange(5)}" for _ in "ab")
-        path = folder + name
+        directory, name = (f"/{self._random.randrange(5)}" for _ in "ab")
+        path = directory + name
         if not volume.exists(path) or self._random.random() < 0.6:
             volume.write_bytes(path, self._random.randbytes(self._random.randrange(1, 9000)))
         elif self._random.random() < 0.5:
-            volume.rename(path, f"{folder}/moved-{self._random.randrange(5)}")
+            volume.rename(path, f"{directory}/moved-{self._random.randrange(5)}")
         else:
             volume.unlink(path)
 
@@ -99,15 +99,18 @@ def restart_server(b: Served, gracefully: bool, workload: Workload, log: Log) ->
     )
 
 
-def check(folder: Path, rounds: int) -> None:
+def assert_keeper_heals(directory: Path, rounds: int) -> None:
     """Take the server down `rounds` times, with SIGKILL and SIGTERM in turn."""
     for name in "ab":
-        (folder / name).mkdir()
-    log = Log(folder / "log")
-    with Served.brick(folder / "a") as a, Served.brick(folder / "b") as b, log.file.open("w") as stderr:
-        (folder / "mirror.vol").write_text(mirror_of(a, b))
+        (directory / name).mkdir()
+    log = Log(directory / "log")
+    with Served.brick(directory / "a") as a, Served.brick(directory / "b") as b, log.file.open("w") as stderr:
+        (directory / "mirror.vol").write_text(mirror_of(a, b))
         keep = subprocess.Popen(
-            [sys.executable, "-m", "volgraph", "keep", "mirror.vol"], cwd=folder, stdout=subprocess.PIPE, stderr=stderr
+            [sys.executable, "-m", "volgraph", "keep", "mirror.vol"],
+            cwd=directory,
+            stdout=subprocess.PIPE,
+            stderr=stderr,
         )
         try:
             assert keep.stdout is not None
@@ -116,7 +119,7 @@ def check(folder: Path, rounds: int) -> None:
                 wait_until(lambda: workload.changes > 20, "the workload has begun")
                 for number in range(rounds):
                     restart_server(b, number % 2 == 1, workload, log)
-            wait_until(lambda: contents(folder / "a") == contents(folder / "b"), "the replicas are equal")
+            wait_until(lambda: contents(directory / "a") == contents(directory / "b"), "the replicas are equal")
         finally:
             keep.send_signal(signal.SIGTERM)
             assert keep.wait(HANG_SECONDS) == 0
@@ -128,9 +131,9 @@ def check(folder: Path, rounds: int) -> None:
 
 
 def test_keeper_heals_restarted_server_and_logs_each_event_once(tmp_path: Path) -> None:
-    check(tmp_path, rounds=2)
+    assert_keeper_heals(tmp_path, rounds=2)
 
 
 @pytest.mark.soak
 def test_keeper_heals_through_a_hundred_server_restarts(tmp_path: Path) -> None:
-    check(tmp_path, rounds=100)
+    assert_keeper_heals(tmp_path, rounds=100)

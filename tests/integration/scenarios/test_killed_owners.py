@@ -58,9 +58,9 @@ def wait_while_writing(condition: Callable[[], int], writers: Iterable[subproces
     return wait_until(checked, what)
 
 
-def kill_owners(folder: Path, kills: int, seed: int) -> tuple[list[Promised], str]:
+def kill_owners(directory: Path, kills: int, seed: int) -> tuple[list[Promised], str]:
     """Kill or terminate successive owners. Return each writer's acknowledged changes, and the spec."""
-    rng, spec = random.Random(seed), write_mirror_spec(folder)
+    rng, spec = random.Random(seed), write_mirror_spec(directory)
     with ExitStack() as stack:
         first = stack.enter_context(program(spec))
         first.tell(f"vol.write_bytes('{COUNT}', b'0' * 8), vol.write_bytes('{LOG}', b'')")
@@ -78,7 +78,7 @@ def kill_owners(folder: Path, kills: int, seed: int) -> tuple[list[Promised], st
             stack.callback(writer.kill)
             assert writer.stdout is not None
             assert writer.stdout.readline() == "open\n"
-        log = folder / "a" / LOG[1:]
+        log = directory / "a" / LOG[1:]
         for number in range(kills):
             if number % EARLY_KILL_EVERY:  # otherwise the writers may not even have connected
                 wait_while_writing(partial(has_grown, log, log.stat().st_size), writers, "a write")
@@ -87,16 +87,16 @@ def kill_owners(folder: Path, kills: int, seed: int) -> tuple[list[Promised], st
             if number % STATUS_EVERY == 1:  # it finds no owner, or briefly owns the bricks itself
                 status = command_process("status", spec)
                 assert status.returncode == 0, status
-            owner = wait_while_writing(partial(next_owner, folder / "a", owner), writers, "the next owner")
+            owner = wait_while_writing(partial(next_owner, directory / "a", owner), writers, "the next owner")
         acknowledged = [Promised(**json.loads(writer.communicate(timeout=HANG_SECONDS)[0])) for writer in writers]
         os.kill(owner, signal.SIGTERM)  # it would wait for more clients
     return acknowledged, spec
 
 
-def assert_nothing_lost(folder: Path, spec: str, acknowledged: list[Promised]) -> None:
+def assert_nothing_lost(directory: Path, spec: str, acknowledged: list[Promised]) -> None:
     healed = command("heal", spec)
     assert healed.returncode == 0, healed
-    a, b = folder / "a", folder / "b"
+    a, b = directory / "a", directory / "b"
     assert differences(contents(a), contents(b)) == []
     assert marks(a) + marks(b) == []
 

@@ -84,16 +84,16 @@ async def read_files(volume: volgraph.Volume) -> Files:
     return files
 
 
-async def kill_writers(folder: Path, rounds: int, seed: int) -> int:
+async def kill_writers(directory: Path, rounds: int, seed: int) -> int:
     rng, acked = random.Random(seed), 0
-    bricks = [folder / name for name in ("a", "b")]
+    bricks = [directory / name for name in ("a", "b")]
     for brick in bricks:
         brick.mkdir()
     files: Files = {}
     with Served.brick(bricks[0]) as one, Served.brick(bricks[1]) as two:
         ports = [one.port, two.port]
         for number in range(rounds):
-            output = killed_after(rng.randrange(LINES_MAX), ports, seed * 1000 + number, folder / "writer.log")
+            output = killed_after(rng.randrange(LINES_MAX), ports, seed * 1000 + number, directory / "writer.log")
             acked += sum(not line.startswith("about") for line in output)
             in_flight = replay(output, files)
             unequal = differences(without_links(contents(bricks[0])), without_links(contents(bricks[1])))

@@ -54,8 +54,8 @@ def serve(tmp_path: Path) -> Iterator[Serve]:
         yield start
 
 
-def local(folder: Path, name: str) -> Posix:
-    return Posix(name, directory=str(folder / name))
+def local(directory: Path, name: str) -> Posix:
+    return Posix(name, directory=str(directory / name))
 
 
 async def heal(volume: volgraph.Volume) -> None:
@@ -70,7 +70,7 @@ def assert_bricks_equal(*bricks: Path) -> None:
         assert differences(first, other) == []
 
 
-# --- a server that dies, or falls silent -------------------------------------------------------------------------
+# --- a server that dies, or falls silent ------------------------------------------------------------------------------
 
 
 async def test_killed_server_delays_no_write(serve: Serve, tmp_path: Path) -> None:
@@ -323,7 +323,7 @@ async def test_write_after_losing_lock_with_server_raises_ebadfd(serve: Serve) -
         assert await mine.read_bytes("/f") == b"x" * 100
 
 
-# --- replica placement ---
+# --- replica placement ------------------------------------------------------------------------------------------------
 
 
 PLACES = {"local and remote": ("a", "b"), "several remote": ("", "ab"), "several local": ("abc", "")}
@@ -362,7 +362,7 @@ async def test_io_continues_without_one_local_or_remote_brick(where: str, serve:
     assert sorted(path.name for path in (tmp_path / "b").glob("[a-z]*")) == ["grows", "kept", "new", "obsolete"]
 
 
-# --- heal direction ---
+# --- heal direction ---------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -384,9 +384,9 @@ async def stale_mirror(tmp_path: Path, anyio_backend: str) -> Path:
     return tmp_path
 
 
-def unhealed(folder: Path) -> Translator:
+def unhealed(directory: Path) -> Translator:
     """Return a mirror that prefers to read from `b`, and has no background healer."""
-    return disk_mirror(folder / "a", folder / "b", read_subvolume="b", self_heal_daemon=False)
+    return disk_mirror(directory / "a", directory / "b", read_subvolume="b", self_heal_daemon=False)
 
 
 async def test_reads_use_newest_replica_before_any_heal(stale_mirror: Path) -> None:
@@ -416,7 +416,7 @@ async def test_heal_removes_deleted_files(stale_mirror: Path) -> None:
     assert not (stale_mirror / "b/deleted").exists()
 
 
-# --- bricks are plain directories --------------------------------------------------------------------------------
+# --- bricks are plain directories -------------------------------------------------------------------------------------
 
 
 async def test_identical_existing_directories_become_a_mirror(tmp_path: Path) -> None:
@@ -459,7 +459,7 @@ async def test_bricks_store_plain_readable_files(tmp_path: Path) -> None:
     assert (tmp_path / "a/d/f").read_bytes() == (tmp_path / "b/d/f").read_bytes() == b"as it is"
 
 
-# --- unify -------------------------------------------------------------------------------------------------------
+# --- unify ------------------------------------------------------------------------------------------------------------
 
 
 async def test_unify_shows_the_files_of_many_bricks_as_one_tree(tmp_path: Path) -> None:

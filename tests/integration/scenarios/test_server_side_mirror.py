@@ -56,12 +56,12 @@ def free_port() -> int:
         return port
 
 
-def pool(folder: Path, own: str, port: int, other: str, there: int) -> Served:
+def pool(directory: Path, own: str, port: int, other: str, there: int) -> Served:
     """A server that keeps the brick `own`, mirrors it with that of the other server, and exports both."""
-    (folder / own).mkdir()
-    volumes = {own: f"type storage/posix\n  option directory {folder / own}"}
+    (directory / own).mkdir()
+    volumes = {own: f"type storage/posix\n  option directory {directory / own}"}
     volumes[other] = f"{ELSEWHERE.format(there=there)} {other}"
-    return Served(folder, own, POOL.format(port="{port}", own=own, **volumes), port)
+    return Served(directory, own, POOL.format(port="{port}", own=own, **volumes), port)
 
 
 async def wait_for_mirror(server: Served) -> None:

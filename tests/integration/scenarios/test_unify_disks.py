@@ -325,7 +325,7 @@ def test_discard_is_refused_while_spec_omits_disk_with_files(root: Path, capsys:
         assert len(volume.listdir("/")) == 10
 
 
-def test_status_reports_lost_file_found_by_heal(root: Path) -> None:
+def test_status_warns_after_heal_finds_a_lost_file(root: Path) -> None:
     (root / "b" / on_b(root)[0]).unlink()
     assert "lost" in volgraph_on(root, SPEC, "heal", "some.vol").stdout
     assert "files may be lost" in status(root)

@@ -91,7 +91,7 @@ def test_adopt_reports_conflict_between_mirror_bricks(run: Run) -> None:
     assert "resolve home.vol:/one.jpg source=blue" in output
 
 
-# --- a degraded mirror ---
+# --- a degraded mirror ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -176,7 +176,7 @@ def test_file_with_undetected_conflict_is_not_migrated_off_mirror(run: Run, comm
     assert "source=blue" in run("heal", "home.vol")[1]
 
 
-# --- files written under a temporary name ---
+# --- files written under a temporary name -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("first", [".a.jpg.Xy12zQ", "a.jpg.part", "a.jpg.crdownload"])

@@ -50,19 +50,19 @@ class Bricks:
         bricks = self
 
         @attrs.define(eq=False)
-        class Kept(Memory):
+        class PersistentMemory(Memory):
             def __attrs_post_init__(self):
                 self.store = bricks.stores[self.name[0]]
                 super().__attrs_post_init__()
 
-        class Fuse(Translator):
+        class ChangeLimiter(Translator):
             def relay(self, fop, *args, **kwargs):
                 bricks.budget -= fop.__name__ in ("setxattr", "removexattr", "unlink", "rmdir")
                 if bricks.budget < 0:
                     raise fail(errno.ENOTCONN)
                 return getattr(self.child, fop.__name__)(*args, **kwargs)
 
-        self.types = {"test/kept": Kept, "test/fuse": Fuse}
+        self.types = {"test/kept": PersistentMemory, "test/fuse": ChangeLimiter}
 
     def spec(self, strict):
         stacks = (volume(f"{each}0", "test/kept", {}) + volume(each, "test/fuse", {}, f"{each}0") for each in "abc")
@@ -356,12 +356,12 @@ def test_init_strict_refuses_two_members_and_a_default_volume(tmp_path):
 @pytest.mark.parametrize(
     ("names", "flags", "mentioned"), [("ab", [], False), ("abc", [], True), ("abc", ["--strict"], False)]
 )
-def test_init_mentions_the_flag_for_three_servers(tmp_path, names, flags, mentioned):
+def test_init_suggests_strict_flag_for_three_servers(tmp_path, names, flags, mentioned):
     output = succeeds("init", *flags, tmp_path / "new.vol", *(f"127.0.0.1:{tmp_path / name}" for name in names))
     assert ("--strict" in output) == mentioned
 
 
-def test_examples_of_the_guide_run(tmp_path, monkeypatch):
+def test_strict_writes_guide_examples_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     output = ""
     for kind, text in code_blocks("docs/guide/strict-writes.md"):

@@ -158,7 +158,7 @@ DAMAGE = {
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("order", ["afr/server", "afr/afr/server"])
-async def test_out_of_band_changes_have_the_outcome_of_a_serial_scrub(tmp_path, monkeypatch, order):
+async def test_concurrent_and_serial_scrubs_have_the_same_outcome(tmp_path, monkeypatch, order):
     async def outcome(root):
         root.mkdir()
         stack = Stack(order, root)

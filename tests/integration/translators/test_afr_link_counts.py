@@ -112,11 +112,11 @@ async def test_link_count_is_current_if_an_online_pool_missed_the_link():
 
 @pytest.mark.anyio
 async def test_open_file_has_no_link_after_one_replica_refused_its_removal():
-    class Refusing(volgraph.Translator):
+    class RefusesUnlink(volgraph.Translator):
         async def unlink(self, call, loc, xflags=0):
             raise OSError(errno.ENOTCONN, "a disk of this replica is offline")
 
-    replicas = [Memory("a"), Refusing("b", [Memory("disk")])]
+    replicas = [Memory("a"), RefusesUnlink("b", [Memory("disk")])]
     mirror = Afr("mirror", replicas, read_subvolume="b", self_heal_daemon=False)
     async with volgraph.open(mirror) as vol, vol.open("/f", "w+b") as file:
         await vol.unlink("/f")

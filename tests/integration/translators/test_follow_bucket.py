@@ -291,7 +291,7 @@ async def test_checksums_are_sent_only_where_object_lock_demands_them(s3, data, 
     assert {key: each.data for key, each in s3.objects.items()} == {"home/f": data, "home/g": b"x"}
 
 
-async def test_store_without_conditional_writes_is_filled_and_never_overwritten_by_create(s3):
+async def test_create_never_overwrites_in_store_without_conditional_writes(s3):
     s3.fault = lambda request: "if-none-match" in request.headers and (501, "NotImplemented")
     async with opened(s3) as volume, target_of(s3) as target:
         await send(volume, {"/f": b"first"})

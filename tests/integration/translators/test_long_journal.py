@@ -13,22 +13,22 @@ from volgraph.translators.common.missed_changes import (
 pytestmark = pytest.mark.anyio
 
 ENTRY = 512
-"""Bytes; no entry takes so much of a page."""
+"""An upper bound on the size of one entry, in bytes."""
 
 
 @pytest.mark.parametrize("kind", KINDS)
 async def test_long_journal_is_paged_and_cleared_per_replica(kind, tmp_path):
     wanted = [MissedChange(b"%05d" % number, copy, OLD) for number in range(2100) for copy in (B, C)]
-    async with Disk(kind, tmp_path).brick() as hand:
-        await hand.count(ROOT_GFID, {KEY_B: UP, KEY_C: UP}, *wanted)
-        pages = await hand.pages(ROOT_GFID)
+    async with Disk(kind, tmp_path).brick() as driver:
+        await driver.count(ROOT_GFID, {KEY_B: UP, KEY_C: UP}, *wanted)
+        pages = await driver.pages(ROOT_GFID)
         assert [entry for page in pages for entry in unpack(page)] == wanted
         assert len(pages) > 2
         assert max(map(len, pages)) < PAGE_BYTES + ENTRY
-        assert all(len(list(unpack(page))) % 2 == 0 for page in pages), "all that is said of a name is on one page"
+        assert all(len(list(unpack(page))) % 2 == 0 for page in pages), "the records of one name share a page"
 
-        assert await hand.forget(ROOT_GFID, B) > 1, "others wait all that time"
-        assert await hand.record(ROOT_GFID) == [entry for entry in wanted if entry.copy == C]
-        await hand.forget(ROOT_GFID, C)
-        assert await hand.record(ROOT_GFID) == []
-        await hand.forget(ROOT_GFID, C)
+        assert await driver.forget(ROOT_GFID, B) > 1, "clearing must take several steps, so that other calls can run"
+        assert await driver.record(ROOT_GFID) == [entry for entry in wanted if entry.copy == C]
+        await driver.forget(ROOT_GFID, C)
+        assert await driver.record(ROOT_GFID) == []
+        await driver.forget(ROOT_GFID, C)

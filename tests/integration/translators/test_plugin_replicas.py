@@ -31,7 +31,7 @@ def served(stack, node):
     return Client(node.name, remote_host=f"127.0.0.1:{server.port}", remote_subvolume=node.name)
 
 
-def test_every_reply_of_a_directory_can_be_copied(tmp_path_factory):
+def test_every_posix_reply_can_be_copied_with_evolve(tmp_path_factory):
     def brick():
         return Posix("brick", directory=tmp_path_factory.mktemp("brick"))
 

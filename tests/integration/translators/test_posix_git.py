@@ -49,47 +49,47 @@ def make_repository(place: Path) -> None:
     git(place, "merge", "--quiet", "--no-edit", "side")
 
 
-def assert_sound(place: Path, head: str) -> None:
+def assert_intact(place: Path, head: str) -> None:
     git(place, "fsck", "--full", "--strict")
     assert git(place, "rev-parse", "HEAD") == head
     assert git(place, "status", "--porcelain") == ""
 
 
-async def scenario(folder: Path) -> None:
-    source, brick = folder / "source", folder / "brick"
+async def scenario(directory: Path) -> None:
+    source, brick = directory / "source", directory / "brick"
     brick.mkdir()
     make_repository(source)
     head = git(source, "rev-parse", "HEAD")
-    git(folder, "clone", "--quiet", str(source), str(brick / "clone"))  # before there is a brick: it is adopted
+    git(directory, "clone", "--quiet", str(source), str(brick / "clone"))  # before there is a brick: it is adopted
 
     async with volgraph.open(Posix("brick", directory=str(brick))) as vol:
         await vol.copy_in(source, "/copy")
-        await vol.copy_out("/clone", folder / "out-of-clone")
+        await vol.copy_out("/clone", directory / "out-of-clone")
         await vol.rename("/clone", "/moved")
-    for place in (brick / "copy", brick / "moved", folder / "out-of-clone"):
-        assert_sound(place, head)
+    for place in (brick / "copy", brick / "moved", directory / "out-of-clone"):
+        assert_intact(place, head)
 
     (brick / "moved" / "file-0").write_text("changed in the brick directory\n")
     git(brick / "moved", "commit", "--quiet", "--all", "--message", "changed")
     git(brick / "moved", "gc", "--quiet", "--prune=now")
     head = git(brick / "moved", "rev-parse", "HEAD")
     async with volgraph.open(Posix("brick", directory=str(brick))) as vol:
-        await vol.copy_out("/moved", folder / "out")
-        assert_sound(folder / "out", head)
+        await vol.copy_out("/moved", directory / "out")
+        assert_intact(directory / "out", head)
         await vol.rmtree("/moved")
         assert sorted(await vol.listdir("/")) == ["copy"]
 
 
-async def nothing_much(folder: Path) -> None:
+async def preload_modules(directory: Path) -> None:
     """Loads what the ordinary user's process may not be able to read."""
     async with volgraph.open(Memory("m")) as vol:
-        await vol.copy_in(folder, "/copy")
-        await vol.copy_out("/copy", folder / "out")
+        await vol.copy_in(directory, "/copy")
+        await vol.copy_out("/copy", directory / "out")
 
 
 @on_both
-def test_a_repository_is_sound_after_every_way_in_and_out(backend: str, tmp_path: Path) -> None:
+def test_git_repository_stays_intact_through_copy_and_rename(backend: str, tmp_path: Path) -> None:
     (tmp_path / "in").mkdir()
-    anyio.run(nothing_much, tmp_path / "in", backend=backend)
-    with users_folder() as folder:
-        in_a_process_of_its_own(lambda: str(anyio.run(scenario, folder, backend=backend)))
+    anyio.run(preload_modules, tmp_path / "in", backend=backend)
+    with users_folder() as directory:
+        in_a_process_of_its_own(lambda: str(anyio.run(scenario, directory, backend=backend)))

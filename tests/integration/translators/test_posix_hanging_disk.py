@@ -21,10 +21,10 @@ async def test_repeated_checks_do_not_each_wait_for_a_hanging_disk(tmp_path: Pat
     disk = HangingDisk(tmp_path)
     async with running(
         tmp_path, "auto", seams_with(disk), health_check_timeout=TIMEOUT, health_check_interval=0.02
-    ) as hand:
-        await hand.names()
+    ) as driver:
+        await driver.names()
         async with timing_out(disk, "fdatasync"):
-            await told(hand.brick, State.DOWN)
+            await told(driver.brick, State.DOWN)
             with anyio.fail_after(TIMEOUT):  # which would expire if each call waited
                 for _ in range(int(2 * TIMEOUT / ON_DEMAND_SECONDS)):
-                    await hand.brick.check_now()
+                    await driver.brick.check_now()

@@ -19,7 +19,7 @@ from volgraph.translators.storage.posix.disk.diagnose import check_no_nested_bri
 
 
 class WithMounts(Disk):
-    """Says that disks are mounted at these directories."""
+    """Reports disks as mounted at these directories."""
 
     def __init__(self, *points: Path) -> None:
         self.points = points
@@ -36,19 +36,19 @@ def usb(tmp_path: Path) -> Path:
     return tmp_path / "usb"
 
 
-def test_the_mount_point_is_named_and_not_the_folder_on_the_disk(usb: Path) -> None:
-    for folder in ("photos", "backup/photos"):
-        wanted = f"mount the disk that holds the directory {folder} at {usb}"
-        assert diagnose_missing(WithMounts(), f"{usb}/{folder}") == (Code.UNMOUNTED, (Remedy(wanted),))
+def test_hint_names_mount_point_rather_than_brick_directory(usb: Path) -> None:
+    for subdirectory in ("photos", "backup/photos"):
+        wanted = f"mount the disk that holds the directory {subdirectory} at {usb}"
+        assert diagnose_missing(WithMounts(), f"{usb}/{subdirectory}") == (Code.UNMOUNTED, (Remedy(wanted),))
 
 
-def test_a_mount_point_that_is_missing_itself(usb: Path) -> None:
+def test_missing_mount_point_gets_mount_hint(usb: Path) -> None:
     usb.rmdir()
 
     assert diagnose_missing(WithMounts(), str(usb)) == (Code.UNMOUNTED, (Remedy(f"mount the disk at {usb}"),))
 
 
-def test_a_symlink_that_leads_to_a_disk(usb: Path) -> None:
+def test_symlinked_brick_is_diagnosed_like_its_target(usb: Path) -> None:
     (link := usb.parent / "link").symlink_to(usb / "photos")
 
     assert diagnose_missing(WithMounts(), str(link)) == diagnose_missing(WithMounts(), f"{usb}/photos")
@@ -62,7 +62,7 @@ def test_a_symlink_that_leads_to_a_disk(usb: Path) -> None:
         ("/media/disk7/photos/new", ""),
     ],
 )
-def test_a_desktop_makes_the_mount_point(directory: str, point: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hint_infers_desktop_automount_point(directory: str, point: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mountpoints.pwd, "getpwnam", {"anna": 1}.__getitem__)
     _, (mount, *others) = diagnose_missing(WithMounts(), directory)
 
@@ -70,13 +70,13 @@ def test_a_desktop_makes_the_mount_point(directory: str, point: str, monkeypatch
     assert others == [IF_MOVED] or not point
 
 
-def test_who_has_moved_everything_corrects_the_spec(usb: Path) -> None:
+def test_missing_parent_suggests_correcting_the_spec(usb: Path) -> None:
     usb.rmdir()
 
     assert IF_MOVED in diagnose_missing(WithMounts(), f"{usb}/photos")[1]
 
 
-def test_the_folder_is_made_on_an_empty_disk_and_nowhere_else(usb: Path) -> None:
+def test_brick_directory_is_created_only_on_empty_mounted_disk(usb: Path) -> None:
     wanted = f"{usb}/backup/photos"
     create_on_empty_disk(WithMounts(), wanted)
     create_on_empty_disk(WithMounts(usb.parent), wanted)
@@ -88,7 +88,7 @@ def test_the_folder_is_made_on_an_empty_disk_and_nowhere_else(usb: Path) -> None
     assert os.path.isdir(wanted)
 
 
-def test_the_folder_is_not_made_beside_other_files(usb: Path) -> None:
+def test_brick_directory_is_not_created_beside_other_files(usb: Path) -> None:
     (usb / "letters").mkdir()
     create_on_empty_disk(WithMounts(usb), f"{usb}/photos")
 
@@ -99,7 +99,7 @@ def test_the_folder_is_not_made_beside_other_files(usb: Path) -> None:
 
 @in_both_modes
 @pytest.mark.anyio
-async def test_a_directory_with_a_copy_in_a_folder_becomes_no_brick(mode: str, usb: Path) -> None:
+async def test_directory_containing_a_brick_is_refused_as_brick(mode: str, usb: Path) -> None:
     (usb / "photos").mkdir()
     async with running(usb / "photos", mode=mode):
         pass
@@ -112,10 +112,10 @@ async def test_a_directory_with_a_copy_in_a_folder_becomes_no_brick(mode: str, u
     assert os.listdir(usb) == ["photos"]
 
 
-@pytest.mark.parametrize("folder", ["photos", "backup/photos"])
-def test_a_disk_that_is_mounted_at_the_place_of_its_folder(folder: str, usb: Path) -> None:
-    place = usb / folder
-    handles = place / folder / ".glusterfs/00/00"
+@pytest.mark.parametrize("subdirectory", ["photos", "backup/photos"])
+def test_disk_mounted_at_brick_directory_gets_remount_hints(subdirectory: str, usb: Path) -> None:
+    place = usb / subdirectory
+    handles = place / subdirectory / ".glusterfs/00/00"
     handles.mkdir(parents=True)
     (handles / "00000000-0000-0000-0000-000000000001").symlink_to("../../..")
     fd = os.open(place, os.O_RDONLY)
@@ -131,7 +131,7 @@ def test_a_disk_that_is_mounted_at_the_place_of_its_folder(folder: str, usb: Pat
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="NOT RUN: needs root, and unshare")
-def test_a_mirror_of_two_real_disks_of_which_one_is_mounted_wrong_and_then_replaced(tmp_path: Path) -> None:
+def test_hints_recover_from_wrongly_mounted_and_replaced_disk(tmp_path: Path) -> None:
     """In a mount namespace of its own."""
     for name in ("a", "b", "disk", "new"):
         (tmp_path / name).mkdir()
@@ -145,7 +145,7 @@ def test_a_mirror_of_two_real_disks_of_which_one_is_mounted_wrong_and_then_repla
         mount -t tmpfs -o size=9M a a && mount -t tmpfs -o size=9M b disk && mount --bind disk b || exit 77
         mkdir a/photos b/photos && {volgraph} cp f m.vol:/ || exit 1
         umount b && mkdir b/photos && mount --bind disk b/photos || exit 77
-        {volgraph} accept m.vol b && echo "accepted the wrong folder"
+        {volgraph} accept m.vol b && echo "accepted the wrong directory"
         {volgraph} status m.vol
         umount b/photos && mount --bind disk b && {volgraph} status --check m.vol && echo "all is well"
         umount b && rmdir b/photos

@@ -37,19 +37,19 @@ def moved(path):
 
 
 @pytest.mark.parametrize("level", ["a", "a/b", "a/b/c"])
-@pytest.mark.parametrize("take_away", [moved, shutil.rmtree])
-async def test_a_directory_on_the_way_is_replaced_by_hand(tmp_path, level, take_away):
+@pytest.mark.parametrize("remove", [moved, shutil.rmtree])
+async def test_cached_path_sees_ancestor_replaced_out_of_band(tmp_path, level, remove):
     async with in_use(brick := tmp_path / "brick") as vol:
         for size in (10, 20):  # the second time, the new directory is cached
             shutil.rmtree((brick / level).with_name("elsewhere"), ignore_errors=True)
-            take_away(brick / level)
+            remove(brick / level)
             (brick / "a/b/c").mkdir(parents=True)
             (brick / "a/b/c/x").write_bytes(bytes(size))
             assert (await vol.stat("/a/b/c/x")).st_size == size
             await use_often(vol, "/a/b/c/x")
 
 
-async def test_no_path_leads_to_a_directory_that_has_left_the_brick(tmp_path):
+async def test_cached_path_does_not_follow_directory_out_of_brick(tmp_path):
     async with in_use(brick := tmp_path / "brick") as vol:
         (brick / "a").rename(tmp_path / "outside")
         (brick / "a").symlink_to(tmp_path / "outside")
@@ -57,16 +57,16 @@ async def test_no_path_leads_to_a_directory_that_has_left_the_brick(tmp_path):
 
 
 @pytest.mark.parametrize("level", ["disk", "disk/brick"])
-async def test_a_brick_that_is_moved_resolves_nothing(tmp_path, level):
+async def test_moved_brick_resolves_no_cached_path(tmp_path, level):
     async with in_use(tmp_path / "disk/brick") as vol:
-        question = vol.graph.top, Call(), PathQuery(vol._paths._directories[b"a/b/c"], b"a/b/c/x")
-        assert resolve_cached(*question).size == 3
+        query = vol.graph.top, Call(), PathQuery(vol._paths._directories[b"a/b/c"], b"a/b/c/x")
+        assert resolve_cached(*query).size == 3
         moved(tmp_path / level)
-        assert resolve_cached(*question) is None
+        assert resolve_cached(*query) is None
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="NOT RUN: a mount inside a brick (needs root)")
-def test_a_mount_on_the_way_hides_what_is_below(tmp_path):
+def test_mount_on_ancestor_hides_cached_path(tmp_path):
     async def main():
         async with in_use(brick := tmp_path / "brick") as vol:
             await anyio.run_process(["mount", "-t", "tmpfs", "none", brick / "a/b"])
@@ -79,14 +79,14 @@ def test_a_mount_on_the_way_hides_what_is_below(tmp_path):
         subprocess.run(["umount", tmp_path / "brick/a/b"], check=False)
 
 
-def test_the_rights_of_an_ordinary_user_on_the_way_still_count():
-    async def main(folder):
-        async with in_use(folder / "brick") as vol:
+def test_cached_path_still_checks_ancestor_permissions():
+    async def main(directory):
+        async with in_use(directory / "brick") as vol:
             await vol.chmod("/a", 0o600)
             with pytest.raises(PermissionError):
                 await vol.stat("/a/b/c/x")
             await vol.chmod("/a", 0o700)
         return "refused"
 
-    with users_folder() as folder:
-        assert in_a_process_of_its_own(lambda: anyio.run(main, folder)) == "refused"
+    with users_folder() as directory:
+        assert in_a_process_of_its_own(lambda: anyio.run(main, directory)) == "refused"

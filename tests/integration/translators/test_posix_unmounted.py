@@ -51,7 +51,7 @@ def mounted(point: str) -> bytes:
         ("/home/me/brick", b"", ""),
     ],
 )
-def test_the_mount_point_that_fstab_names_and_that_is_not_mounted(directory: str, table: bytes, missing: str) -> None:
+def test_missing_mount_finds_unmounted_fstab_entry(directory: str, table: bytes, missing: str) -> None:
     assert missing_mount(os.fsencode(directory), FSTAB, table) == os.fsencode(missing)
 
 
@@ -66,7 +66,7 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.anyio
-async def test_nothing_is_made_there_and_the_error_names_the_next_step(disk: Path) -> None:
+async def test_unmounted_disk_stays_untouched_and_gets_mount_hint(disk: Path) -> None:
     with pytest.raises(OSError) as caught:
         async with running(disk):
             pass
@@ -78,7 +78,7 @@ async def test_nothing_is_made_there_and_the_error_names_the_next_step(disk: Pat
 
 
 @pytest.mark.anyio
-async def test_a_mirror_without_its_disks_is_down_and_begins_nothing_new(disk: Path, tmp_path: Path) -> None:
+async def test_mirror_of_unmounted_disks_stays_down_and_uninitialized(disk: Path, tmp_path: Path) -> None:
     for name in ("a", "b"):
         (disk / name).mkdir()
     bricks = [Posix(name, directory=str(disk / name)) for name in ("a", "b")]
@@ -93,8 +93,8 @@ async def test_a_mirror_without_its_disks_is_down_and_begins_nothing_new(disk: P
 
 
 @pytest.mark.anyio
-async def test_to_make_a_missing_directory_is_advised_only_where_no_disk_can_belong(disk: Path, tmp_path: Path) -> None:
-    """Below an empty mount point, the files would go to the disk of the system."""
+async def test_mkdir_is_never_suggested_below_possible_mount_point(disk: Path, tmp_path: Path) -> None:
+    """Below an empty mount point, the files would go to the system disk."""
     (tmp_path / "usb").mkdir()
     places = {
         "forgotten": [(), ("mkdir", "-p", f"{tmp_path}/forgotten")],
@@ -109,18 +109,18 @@ async def test_to_make_a_missing_directory_is_advised_only_where_no_disk_can_bel
 
 
 @pytest.mark.anyio
-async def test_a_brick_that_is_there_already_is_opened(disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_existing_brick_opens_despite_unmounted_fstab_entry(disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """fstab may name a disk that was replaced by a plain directory long ago."""
     with monkeypatch.context() as patch:
         patch.setattr(mountpoints, "FSTAB", "/nowhere/fstab")
-        async with running(disk) as hand:
-            await hand.file(b"f")
-    async with running(disk) as hand:
-        assert await hand.names() == [b"f"]
+        async with running(disk) as driver:
+            await driver.file(b"f")
+    async with running(disk) as driver:
+        assert await driver.names() == [b"f"]
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="NOT RUN: needs root, and unshare")
-def test_a_mirror_of_two_real_disks_that_come_later(tmp_path: Path) -> None:
+def test_mirror_is_writable_only_after_fstab_disks_are_mounted(tmp_path: Path) -> None:
     """In a mount namespace of its own, with an fstab of its own."""
     for name in ("a", "b"):
         (tmp_path / name).mkdir()

@@ -1,4 +1,4 @@
-"""A server that hangs costs a person who types several commands the full time once."""
+"""Of several successive commands, only the first waits the full timeout for a hung server."""
 
 import os
 import socket
@@ -24,7 +24,7 @@ end-volume
 
 
 @pytest.mark.anyio
-async def test_the_next_command_waits_one_second_for_a_minute(tmp_path: Path) -> None:
+async def test_silent_server_marker_shortens_next_wait_until_it_expires(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as stopped:
         port = stopped.getsockname()[1]
         far = Client("far", remote_host="127.0.0.1", remote_port=port, remote_subvolume="brick", ping_timeout=0.2)
@@ -32,12 +32,12 @@ async def test_the_next_command_waits_one_second_for_a_minute(tmp_path: Path) ->
             await graph.heard_from_top(10)
             (tmp_path / "far.vol").write_text(FAR.format(port=port))
             command = [sys.executable, "-m", "volgraph", "ls", "--wait", "600", str(tmp_path / "far.vol")]
-            told = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
+            done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
 
-            assert "run on 127.0.0.1: volgraph serve SPEC" in told.stderr
+            assert "run on 127.0.0.1: volgraph serve SPEC" in done.stderr
             assert is_silent(far)
-            (noted,) = Path(f"/tmp/volgraph-{os.geteuid()}").glob(f"127.0.0.1:{port}.silent")
-            os.utime(noted, (0, noted.stat().st_mtime - NOTED_SECONDS))
+            (marker,) = Path(f"/tmp/volgraph-{os.geteuid()}").glob(f"127.0.0.1:{port}.silent")
+            os.utime(marker, (0, marker.stat().st_mtime - NOTED_SECONDS))
             assert not is_silent(far)
             note_silence(far, silent=False)
-            assert not noted.exists()
+            assert not marker.exists()

@@ -70,7 +70,7 @@ def give_new_disk(server):
     server.start()
 
 
-def test_status_heal_and_scrub_after_an_outage(servers, tmp_path):
+def test_heal_and_scrub_repair_strict_mirror_after_outage(servers, tmp_path):
     servers["c"].kill()
     change()
     assert "/d/f" in run(1, "heal", SPEC)
@@ -101,7 +101,7 @@ def test_running_client_notices_the_end_of_a_resync(servers, tmp_path):
     assert_current(tmp_path / "c")
 
 
-def test_restored_backup_brings_nothing_back(servers, tmp_path):
+def test_restored_backup_resurrects_no_deleted_file(servers, tmp_path):
     servers["c"].stop()
     subprocess.run(["cp", "-a", "c", "backup"], check=True)
     servers["c"].start()
@@ -146,7 +146,7 @@ def test_partial_copies_are_listed_copied_with_a_warning_and_resolved(servers, t
     assert_current(tmp_path / "a")
 
 
-def test_keeper_ejects_one_disk_but_not_two_and_heals_it_afterwards(tmp_path, monkeypatch):
+def test_keeper_ejects_only_one_disk_and_heals_it_afterwards(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in "abc":
         os.mkdir(name)

@@ -118,7 +118,7 @@ async def test_restored_disk_stays_quarantined_without_its_witness():
 
 
 @pytest.mark.parametrize("join", [False, True])
-async def test_disk_with_other_files_is_refused(join):
+async def test_accept_refuses_disk_with_foreign_files(join):
     stores, _ = await with_replaced_disk("new")
     async with volgraph.open(Memory("other", store=stores["c"])) as vol:
         await vol.write_bytes("/precious", b"data")

@@ -6,9 +6,9 @@ import pytest
 
 
 def disk(name: str, tmp_path: Path) -> Path:
-    folder = tmp_path / name
-    folder.mkdir()
-    return folder
+    directory = tmp_path / name
+    directory.mkdir()
+    return directory
 
 
 @pytest.fixture

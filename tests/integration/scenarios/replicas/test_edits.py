@@ -240,7 +240,7 @@ def test_edit_propagates_in_worker_io_mode(a: Path, b: Path) -> None:
     assert common(a, b) == {"x": b"edited"}
 
 
-# --- bit rot ---
+# --- bit rot ----------------------------------------------------------------------------------------------------------
 
 
 def corrupt(path: Path, data: bytes) -> None:
@@ -281,7 +281,7 @@ def test_edit_with_unchanged_mtime_is_a_conflict(a: Path, b: Path) -> None:
     assert (files(a), files(b)) == ({"x": b"old"}, {"x": b"new"})
 
 
-# --- remote replicas ---
+# --- remote replicas --------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("edited", ["a", "b"])
@@ -296,7 +296,7 @@ def test_edit_propagates_to_and_from_remote_replica(a: Path, b: Path, edited: st
     assert common(a, b) == {"x": b"edited"}
 
 
-# --- changes that are not propagated ---
+# --- changes that are not propagated ----------------------------------------------------------------------------------
 
 
 def test_different_edits_on_both_bricks_conflict_despite_baseline(a: Path, b: Path) -> None:
@@ -400,7 +400,7 @@ def test_reads_propagate_a_limited_number_of_edits(a: Path, b: Path) -> None:
     assert list(files(a).values()).count(b"work") == 2
 
 
-# --- baselines ---
+# --- baselines --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("how", ["lost", "damaged", "outdated"])

@@ -492,7 +492,7 @@ def test_brick_edit_survives_missed_utime_and_unlink(a: Path, b: Path) -> None:
     assert healed(a, b) == {"f": b"a person's work"}
 
 
-# --- renamed out of band, and changed through the volume ---
+# --- renamed out of band, and changed through the volume --------------------------------------------------------------
 
 
 @pytest.mark.parametrize("renamed_on", "ab")
@@ -615,10 +615,10 @@ def test_cost_per_missed_entry_is_independent_of_their_number(
     for count in (10, 40):
         here, there, names = f"/here-{count}", f"/there-{count}", [str(number) for number in range(count)]
         with open_disk_mirror(a, b) as vol:
-            for folder in (here, there):
-                vol.mkdir(folder)
+            for directory in (here, there):
+                vol.mkdir(directory)
                 for name in names:
-                    vol.write_bytes(f"{folder}/{name}", b"old")
+                    vol.write_bytes(f"{directory}/{name}", b"old")
         with away(b), open_disk_mirror(a, b) as vol:
             for name in names:
                 if missed == "made":

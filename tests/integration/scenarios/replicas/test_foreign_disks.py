@@ -18,7 +18,7 @@ from volgraph.translators import Afr, Posix, Unify
 
 def create_mirror(name: str, replicas: dict[str, Path], **contents: bytes) -> None:
     """Create a mirror with this name and these files."""
-    bricks = [Posix(replica, directory=str(folder)) for replica, folder in replicas.items()]
+    bricks = [Posix(replica, directory=str(directory)) for replica, directory in replicas.items()]
     with volgraph.open_sync(Afr(name, bricks, self_heal_daemon=False)) as vol:
         for path, data in contents.items():
             vol.write_bytes(f"/{path}", data)
@@ -101,8 +101,8 @@ def test_accept_merges_disk_that_never_was_a_replica(a: Path, b: Path) -> None:
 def test_accept_refuses_disk_of_another_pool_member(tmp_path: Path) -> None:
     """Two disks are mounted in each other's place. Filling one from the mirror would mix their files."""
     red, blue, black, names = (tmp_path / name for name in ("red", "blue", "black", "names"))
-    for folder in (red, blue, black, names):
-        folder.mkdir()
+    for directory in (red, blue, black, names):
+        directory.mkdir()
 
     def pool() -> Unify:
         bricks = {each.name: Posix(each.name, directory=str(each)) for each in (red, blue, black, names)}

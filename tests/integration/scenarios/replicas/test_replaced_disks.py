@@ -120,7 +120,7 @@ def test_no_version_is_lost_whichever_disk_is_accepted(
     assert {found["photo"], found[f"photo.conflict-{accepted}"]} == {b"old", newest}
 
 
-# --- an empty mount point was accepted as a replacement disk ---
+# --- an empty mount point was accepted as a replacement disk ----------------------------------------------------------
 
 
 def save_by_rename(vol: VolumeSync, data: bytes) -> None:

@@ -243,10 +243,10 @@ def test_backdated_edit_on_disk_restored_by_copying_is_saved(a: Path, b: Path, t
     if shutil.which(tool) is None:
         pytest.skip(f"there is no {tool} here")
     with open_disk_mirror(a, b) as vol:
-        for folder in ("/d", "/e"):
-            vol.mkdir(folder)
+        for directory in ("/d", "/e"):
+            vol.mkdir(directory)
             for name in "xyz":
-                vol.write_bytes(f"{folder}/{name}", b"old")
+                vol.write_bytes(f"{directory}/{name}", b"old")
     backup = back_up(b)
     synced(a, b, another=b"makes the backup an old one")
     shutil.rmtree(b)

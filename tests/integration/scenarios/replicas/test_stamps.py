@@ -37,20 +37,20 @@ with volgraph.open_sync(Afr("m", bricks, self_heal_daemon=False)) as vol:
 """
 
 
-def opened(folder: Path) -> volgraph.VolumeSync:
-    return volgraph.open_sync(disk_mirror(folder / "a", folder / "b", name="m"))
+def opened(directory: Path) -> volgraph.VolumeSync:
+    return volgraph.open_sync(disk_mirror(directory / "a", directory / "b", name="m"))
 
 
-def write_and_take_a_offline(folder: Path) -> None:
+def write_and_take_a_offline(directory: Path) -> None:
     for name in "ab":
-        (folder / name).mkdir()
-    with opened(folder) as vol:
+        (directory / name).mkdir()
+    with opened(directory) as vol:
         vol.write_bytes("/f", b"v1")
-    (folder / "a").rename(folder / "offline")
+    (directory / "a").rename(directory / "offline")
 
 
-def contents_after_heal(folder: Path) -> list[bytes]:
-    with opened(folder) as vol:
+def contents_after_heal(directory: Path) -> list[bytes]:
+    with opened(directory) as vol:
         vol.heal()
         return [vol.read_bytes(f"/{name}") for name in vol.listdir("/")]
 
