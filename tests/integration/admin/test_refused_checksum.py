@@ -6,13 +6,12 @@ import os
 import pytest
 
 import volgraph
-from volgraph.graph import Translator, fail
+from volgraph.testing import OK, FaultInjector, failing
 from volgraph.translators import Afr, Posix
 
 
-class NoChecksum(Translator):
-    async def rchecksum(self, call, fd, offset, length):
-        raise fail(errno.EOPNOTSUPP)
+def refuse_rchecksum(moment):
+    return failing(errno.EOPNOTSUPP) if moment.fop == "rchecksum" else OK
 
 
 @pytest.mark.parametrize("refusing", ["a", "abc"])
@@ -20,7 +19,7 @@ def test_scrub_reads_replicas_that_refuse_rchecksum(refusing, tmp_path):
     def replica(name):
         (tmp_path / name).mkdir()
         brick = Posix(name, directory=tmp_path / name)
-        return NoChecksum(f"{name}-filter", [brick]) if name in refusing else brick
+        return FaultInjector(f"{name}-filter", [brick], decide=refuse_rchecksum) if name in refusing else brick
 
     with volgraph.open_sync(Afr("mirror", [*map(replica, "abc")])) as vol:
         vol.write_bytes("/file", b"data")

@@ -9,6 +9,7 @@ import pytest
 
 import volgraph
 from tests.support.protocol.wired import wired
+from volgraph.testing import OK, FaultInjector, failing
 from volgraph.translators import Afr, Memory, Posix, Unify
 
 CHANGES = {
@@ -112,11 +113,10 @@ async def test_link_count_is_current_if_an_online_pool_missed_the_link():
 
 @pytest.mark.anyio
 async def test_open_file_has_no_link_after_one_replica_refused_its_removal():
-    class RefusesUnlink(volgraph.Translator):
-        async def unlink(self, call, loc, xflags=0):
-            raise OSError(errno.ENOTCONN, "a disk of this replica is offline")
+    def refuse_unlink(moment):  # as a pool does while one of its disks is offline
+        return failing(errno.ENOTCONN) if moment.fop == "unlink" else OK
 
-    replicas = [Memory("a"), RefusesUnlink("b", [Memory("disk")])]
+    replicas = [Memory("a"), FaultInjector("b", [Memory("disk")], decide=refuse_unlink)]
     mirror = Afr("mirror", replicas, read_subvolume="b", self_heal_daemon=False)
     async with volgraph.open(mirror) as vol, vol.open("/f", "w+b") as file:
         await vol.unlink("/f")
