@@ -5,17 +5,20 @@ import pytest
 from tests.proofs.mutants.hunts import mirror
 from tests.support.simulation.clusters import TREES, drawn
 from tests.support.simulation.sweeps import EACH_KIND, name_of, nothing_broken
-from volgraph.testing import assert_invariants, sweep
+from volgraph.testing import check_faults
+from volgraph.testing.simulation.history import failure_report
+from volgraph.testing.sweeps.invariants import INVARIANTS
 
 
 @pytest.mark.parametrize("operation", EACH_KIND, ids=name_of)
 def test_two_replicas_tolerate_every_single_fault(operation):
-    nothing_broken(sweep(mirror, operation, 2, faults_max=1))
+    nothing_broken(check_faults(mirror, operation, 2, faults_max=1, invariants=INVARIANTS))
 
 
 def test_simulated_cluster_keeps_invariants_under_faults():
     history = drawn(TREES["mirror of three"], seed=2)
 
-    assert_invariants(history)
+    report = failure_report(history)
+    assert not report, report
     assert history.happened
     assert any(event.acked for event in history.events)

@@ -61,7 +61,7 @@ async def test_close_records_size_of_new_file_in_namespace(tmp_path: Path) -> No
     holder = next(tmp_path.glob("[ab]/new")).parent
     holder.rename(tmp_path / "away")
     async with volgraph.open(top := pool(tmp_path)) as vol:
-        assert holder.name in top.kept_out
+        assert holder.name in top.members.quarantined
         assert (await vol.stat("/new")).st_size == 4
 
 

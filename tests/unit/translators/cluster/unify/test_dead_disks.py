@@ -87,7 +87,7 @@ async def test_empty_files_and_symlinks_keep_metadata_with_disk_offline(tmp_path
         before = {name: await vol.stat(f"/{name}", follow_symlinks=False) for name in await vol.listdir("/")}
     (tmp_path / "b").rename(tmp_path / "away")
     async with volgraph.open(top := pool(tmp_path)) as vol:
-        assert "b" in top.kept_out
+        assert "b" in top.members.quarantined
         for name, old in before.items():
             now = await vol.stat(f"/{name}", follow_symlinks=False)
             assert (now.st_size, now.st_mtime) == (old.st_size, pytest.approx(old.st_mtime, abs=60))

@@ -234,7 +234,7 @@ def test_interrupted_generation_advance_quarantines_nothing(fate: str) -> None:
             await anyio.sleep(FIRST_SECONDS + 1)
             plan.armed = False
         async with unified(disks=disks) as bench:
-            assert (sorted(await bench.entries()), bench.top.kept_out) == (["first", "second"], {})
+            assert (sorted(await bench.entries()), bench.top.members.quarantined) == (["first", "second"], {})
         return len(plan.seen) > at
 
     at = 0

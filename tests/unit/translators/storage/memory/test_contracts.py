@@ -2,10 +2,10 @@
 
 import pytest
 
-from volgraph.testing import check
+from volgraph.testing import check_conformance
 from volgraph.translators import Memory
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_memory_brick_keeps_every_contract(backend):
-    check(lambda child: child, brick=lambda: Memory("brick"), backend=backend)
+    check_conformance(brick=lambda: Memory("brick"), backend=backend)
