@@ -26,9 +26,9 @@ from volgraph.graph import (
     LookedUp,
     Stat,
     Translator,
-    fail,
 )
 from volgraph.graph.features import lookup_path
+from volgraph.testing import OK, FaultInjector, failing
 from volgraph.translators import Distribute, Memory
 from volgraph.translators.cluster.distribute.layout import LAYOUT_KEY, LINKTO_KEY
 from volgraph.translators.cluster.distribute.members import MDS_KEY
@@ -264,16 +264,12 @@ async def test_malformed_child_replies_cause_no_crash_or_endless_listing() -> No
         assert await error_of(graph.top.readdir(call, fd, 4096, 0)) == errno.EIO
 
 
-class NoReaddirp(Translator):
-    """Refuses readdirp, as a GlusterFS brick does for its heal index directories."""
-
-    async def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Entries:
-        raise fail(errno.EINVAL)
-
-
 async def test_readdir_works_on_child_that_refuses_readdirp() -> None:
+    """A GlusterFS brick refuses readdirp on its heal index directories."""
     memory = Memory("m")
-    async with Graph(Distribute("dht", [NoReaddirp("c0", [memory])])) as graph:
+    child = FaultInjector("c0", [memory])
+    child.watch(lambda moment: failing(errno.EINVAL) if moment.fop == "readdirp" else OK)
+    async with Graph(Distribute("dht", [child])) as graph:
         call, fd = Call(), Fd(ROOT_GFID, is_dir=True)
         await memory.mkdir(call.with_xdata({"gfid-req": b"d" * 16}), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0)
         await graph.top.opendir(call, ROOT_LOC, fd)
