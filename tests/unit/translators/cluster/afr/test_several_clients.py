@@ -265,7 +265,7 @@ async def test_clients_replace_one_file_while_a_replica_is_stale(delay):
         assert await one.vol.listdir("/") == ["published"]
 
 
-async def test_strict_read_heals_only_its_own_file_and_ignores_a_running_heal():
+async def test_strict_read_heals_only_its_file_despite_running_heal():
     async with shared_mirror(clients=1, strict_reads=True) as shared:
         (one,) = shared.clients
         await create(one, {"/wanted": b"old", "/other": b"old"})
