@@ -84,12 +84,12 @@ OTHER = {
 
 
 @pytest.mark.parametrize("edit", SAME)
-def test_edit_keeps_the_volume(edit):
+def test_compatible_spec_edit_keeps_volume_identity(edit):
     assert volume_change(*SAME[edit]) == ""
 
 
 @pytest.mark.parametrize("edit", OTHER)
-def test_edit_changes_the_volume(edit):
+def test_incompatible_spec_edit_is_reported_as_volume_change(edit):
     assert volume_change(*OTHER[edit])
 
 

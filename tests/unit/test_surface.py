@@ -1,4 +1,4 @@
-"""One script over the whole Volume API, on all three faces: asyncio, trio and without a loop. All answer alike."""
+"""One script covers the whole Volume API, and gives the same results on asyncio, on trio and synchronously."""
 
 import errno
 import io
@@ -29,7 +29,7 @@ INNER |= {"reconfigure"}  # it needs a reloadable volume: tests/integration/relo
 
 
 OF_IO = set(dir(io.RawIOBase)) - set(dir(File)) | {"mode"}
-"""What `FileSync` has beside the methods of `File`, as Python's files have it."""
+"""The members that `FileSync` inherits from `io`, in addition to those of `File`."""
 
 
 def public(cls: type) -> set[str]:
@@ -76,7 +76,7 @@ async def names(do: Do, vol: Any) -> list[Any]:
         sorted(await do(vol.listdir, "/d")),
         sorted(await do(vol.listdir, b"/d/e")),
         sorted((entry.name, entry.is_dir(), entry.is_symlink()) for entry in await do(vol.scandir, "/d")),
-        [(above, sorted(folders), sorted(files)) for above, folders, files in await do(vol.walk, "/d")],
+        [(parent, sorted(directories), sorted(files)) for parent, directories, files in await do(vol.walk, "/d")],
         await do(vol.unlink, "/d/twin"),
         await do(vol.remove, "/d/fifo"),
         await do(vol.rmdir, "/d/e/f"),
@@ -98,7 +98,7 @@ async def attributes(do: Do, vol: Any) -> list[Any]:
     await do(vol.truncate, "/f", 4)
     await do(vol.setxattr, "/f", "user.k", b"v")
     st, link = await do(vol.stat, "/soft"), await do(vol.lstat, "/soft")
-    answers = [
+    results = [
         (stat.S_IMODE(st.st_mode), st.st_size, st.st_atime_ns),
         stat.S_ISLNK(link.st_mode),
         await do(vol.listxattr, "/f"),
@@ -111,13 +111,13 @@ async def attributes(do: Do, vol: Any) -> list[Any]:
         try:
             await do(missing, "/none")
         except OSError as error:
-            answers.append((error.errno, error.filename))
-    return answers
+            results.append((error.errno, error.filename))
+    return results
 
 
 async def contents(do: Do, vol: Any, file: Any, hold: Callable[..., Awaitable[Any]]) -> list[Any]:
     buffer = bytearray(4)
-    answers = [
+    results = [
         await do(file.write, b"0123456789"),
         await do(file.tell),
         await do(file.seek, 2),
@@ -141,17 +141,17 @@ async def contents(do: Do, vol: Any, file: Any, hold: Callable[..., Awaitable[An
     for refused in (file.read, file.tell, file.stat):
         with pytest.raises(ValueError, match="closed file"):
             await do(refused)
-    return answers
+    return results
 
 
-async def trees(do: Do, vol: Any, folder: Path) -> list[Any]:
-    (folder / "t/d").mkdir(parents=True)
-    (folder / "t/d/f").write_bytes(b"copied")
-    into = await do(vol.copy_in, folder / "t", "/t")
-    out = await do(vol.copy_out, "/t", folder / "back")
+async def trees(do: Do, vol: Any, directory: Path) -> list[Any]:
+    (directory / "t/d").mkdir(parents=True)
+    (directory / "t/d/f").write_bytes(b"copied")
+    into = await do(vol.copy_in, directory / "t", "/t")
+    out = await do(vol.copy_out, "/t", directory / "back")
     report, pending, probed = await do(vol.heal), await do(vol.pending), await do(vol.probe)
     health = await do(vol.health)
-    same = (folder / "back/d/f").read_bytes()
+    same = (directory / "back/d/f").read_bytes()
     return [
         into,
         out,
@@ -164,44 +164,44 @@ async def trees(do: Do, vol: Any, folder: Path) -> list[Any]:
     ]
 
 
-def tops(kind: str, folder: Path) -> Any:
+def make_mirror(kind: str, directory: Path) -> Any:
     if kind == "memory":
         return Afr("mirror", (Memory("a"), Memory("b")))
     for name in "ab":
-        (folder / name).mkdir(parents=True)
-    return Afr("mirror", [Posix(name, directory=str(folder / name)) for name in "ab"])
+        (directory / name).mkdir(parents=True)
+    return Afr("mirror", [Posix(name, directory=str(directory / name)) for name in "ab"])
 
 
-async def on_a_loop(kind: str, folder: Path, called: Called) -> list[Any]:
+async def run_async(kind: str, directory: Path, called: Called) -> list[Any]:
     async def do(method: Any, *args: Any, **kwargs: Any) -> Any:
         called.add(method)
-        answer = method(*args, **kwargs)
-        return await answer if hasattr(answer, "__await__") else [each async for each in answer]
+        result = method(*args, **kwargs)
+        return await result if hasattr(result, "__await__") else [each async for each in result]
 
     async def hold(file: File, *args: Any, **kwargs: Any) -> str:
         called.add(file.lock)
         async with file.lock(*args, **kwargs):
-            return await held(do, vol)
+            return await try_lock(do, vol)
 
-    async with volgraph.open(tops(kind, folder)) as vol:
+    async with volgraph.open(make_mirror(kind, directory)) as vol:
         called.names |= {"open", "status"}
-        return await script(do, hold, vol, await vol.open("/file", "w+b"), folder)
+        return await script(do, hold, vol, await vol.open("/file", "w+b"), directory)
 
 
-def without_a_loop(kind: str, folder: Path, called: Called) -> list[Any]:
+def run_sync(kind: str, directory: Path, called: Called) -> list[Any]:
     async def do(method: Any, *args: Any, **kwargs: Any) -> Any:
         called.add(method)
-        answer = method(*args, **kwargs)
-        return list(answer) if hasattr(answer, "__next__") else answer
+        result = method(*args, **kwargs)
+        return list(result) if hasattr(result, "__next__") else result
 
     async def hold(file: FileSync, *args: Any, **kwargs: Any) -> str:
         called.add(file.lock)
         with file.lock(*args, **kwargs):
-            return await held(do, vol)
+            return await try_lock(do, vol)
 
-    with volgraph.open_sync(tops(kind, folder)) as vol:
+    with volgraph.open_sync(make_mirror(kind, directory)) as vol:
         called.names |= {"open", "status"}
-        running = script(do, hold, vol, vol.open("/file", "w+b"), folder)
+        running = script(do, hold, vol, vol.open("/file", "w+b"), directory)
         try:
             running.send(None)  # nothing in it waits
         except StopIteration as end:
@@ -209,8 +209,8 @@ def without_a_loop(kind: str, folder: Path, called: Called) -> list[Any]:
     raise AssertionError("it waited")
 
 
-async def held(do: Do, vol: Any) -> str:
-    """Another file cannot have the lock."""
+async def try_lock(do: Do, vol: Any) -> str:
+    """Try to take the lock through another open file, and return the errno name."""
     other = vol.open("/file", "r+b")
     other = await other if hasattr(other, "__await__") else other
     try:
@@ -223,27 +223,27 @@ async def held(do: Do, vol: Any) -> str:
     return "both hold it"
 
 
-async def script(do: Do, hold: Any, vol: Any, file: Any, folder: Path) -> list[Any]:
+async def script(do: Do, hold: Any, vol: Any, file: Any, directory: Path) -> list[Any]:
     status: NodeStatus = vol.status()
     return [
         [status.state, *(child.name for child in status.children)],
         *await names(do, vol),
         *await attributes(do, vol),
         *await contents(do, vol, file, hold),
-        *await trees(do, vol, folder),
+        *await trees(do, vol, directory),
     ]
 
 
 @pytest.mark.parametrize("kind", ["memory", "posix"])
-def test_the_three_faces_answer_alike_and_every_method_is_called(kind: str, tmp_path: Path) -> None:
+def test_every_volume_method_agrees_across_asyncio_trio_and_sync(kind: str, tmp_path: Path) -> None:
     called = Called()
-    by_asyncio = anyio.run(on_a_loop, kind, tmp_path / "1", called, backend="asyncio")
-    by_trio = anyio.run(on_a_loop, kind, tmp_path / "2", called, backend="trio")
+    by_asyncio = anyio.run(run_async, kind, tmp_path / "1", called, backend="asyncio")
+    by_trio = anyio.run(run_async, kind, tmp_path / "2", called, backend="trio")
     assert called.names - {"close"} == public(Volume) | public(File)
     called = Called()
-    by_none = without_a_loop(kind, tmp_path / "3", called)
+    by_sync = run_sync(kind, tmp_path / "3", called)
     assert called.names - {"close"} == public(VolumeSync) | public(FileSync) - OF_IO
 
-    assert by_asyncio == by_trio == by_none
-    for answer in (b"some text", "EAGAIN", (errno.ENOENT, "/none"), b"0ab345\0\0", b"copied"):
-        assert answer in by_none
+    assert by_asyncio == by_trio == by_sync
+    for result in (b"some text", "EAGAIN", (errno.ENOENT, "/none"), b"0ab345\0\0", b"copied"):
+        assert result in by_sync

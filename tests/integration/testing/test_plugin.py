@@ -1,4 +1,4 @@
-"""The plugin of pytest, in a run of its own."""
+"""The pytest plugin, run in a separate pytest process."""
 
 import os
 import shlex
@@ -15,27 +15,27 @@ from pathlib import Path
 import pytest
 
 
-def test_nothing_is_loaded_before_a_test_asks():
+def test_kit_is_not_imported_at_startup():
     loaded = {name for name in sys.modules if name.partition(".")[0] == "volgraph"}
     assert loaded <= {"volgraph", "volgraph.testing", "volgraph.testing.plugin", "volgraph.testing._options"}
 
 
-def test_the_command_line_decides():
+def test_command_line_options_reach_the_check():
     from volgraph.testing import _options as asked, survives
 
     found = []
-    survives(lambda folder: (folder / "a").write_text("1"), lambda folder, _: found.append((folder / "a").read_text()))
+    survives(lambda top: (top / "a").write_text("1"), lambda top, _: found.append((top / "a").read_text()))
     assert found == ["1"]
     assert (asked.seed, asked.examples) == (3, 7)
 
 
-def test_a_volume_is_there_to_be_used(volume):
+def test_volume_fixture_is_empty_and_writable(volume):
     assert volume.listdir("/") == []
     volume.write_text("/notes", "buy milk")
     assert volume.read_text("/notes") == "buy milk"
 
 
-def test_a_mirror_loses_a_disk_and_finds_it_again(mirror):
+def test_mirror_fixture_disconnects_and_reconnects_replicas(mirror):
     mirror.write_text("/notes", "buy milk")
     mirror.lose("a")
     mirror.write_text("/notes", "buy bread")
@@ -59,10 +59,10 @@ from volgraph.testing import survives
 
 class TestNotes:
     def test_keeps(self):
-        survives(lambda folder: (folder / "a").write_text("1"), self.check)
+        survives(lambda directory: (directory / "a").write_text("1"), self.check)
 
-    def check(self, folder, promised):
-        assert not promised or (folder / "a").read_text() == "1"
+    def check(self, directory, promised):
+        assert not promised or (directory / "a").read_text() == "1"
 """
 
 
@@ -87,12 +87,12 @@ def split(disks):
     return Afr("mirror", disks, quorum_type="none")
 
 
-def test_a_scene():
+def test_scene():
     scene = "0 one put x; 10 one loses b; 10 two loses a; 20 one put x; 20 two put x; 30 one finds b; 30 two finds a"
     assert not play(scene, split).wrong
 
 
-def test_a_sweep():
+def test_sweep():
     report = sweep(lambda disks: Pair("pair", disks), WRITEV, faults_max=1)
     assert not report.violations, report
 
@@ -107,7 +107,7 @@ from volgraph.testing import survives
 
 
 def test_first():
-    survives(lambda folder: (folder / "a").mkdir(), lambda folder, promised: None)
+    survives(lambda directory: (directory / "a").mkdir(), lambda directory, promised: None)
 
 
 def test_both():
@@ -115,68 +115,68 @@ def test_both():
     survives(write, check)
 
 
-def write(folder):
-    (folder / "a").mkdir()
-    (folder / "a/b").write_text("1")
+def write(directory):
+    (directory / "a").mkdir()
+    (directory / "a/b").write_text("1")
 
 
-def check(folder, promised):
-    assert not promised or (folder / "a/b").read_text() == "1"
+def check(directory, promised):
+    assert not promised or (directory / "a/b").read_text() == "1"
 """
 
 
-def pytest_says(folder, *arguments):
+def run_pytest(directory, *arguments):
     (plugin,) = entry_points(group="pytest11", name="volgraph")
     command = [sys.executable, "-m", "pytest", "-q", "-p", plugin.value, *arguments]
-    alone = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # others take seconds to load
-    return subprocess.run(command, cwd=folder, env=alone, capture_output=True, text=True).stdout
+    env = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # others take seconds to load
+    return subprocess.run(command, cwd=directory, env=env, capture_output=True, text=True).stdout
 
 
-def test_it_loads_nothing_and_hands_on_its_options(tmp_path):
+def test_plugin_imports_lazily_and_provides_options_and_fixtures(tmp_path):
     (tmp_path / "test_it.py").write_text(TESTS)
 
-    said = pytest_says(tmp_path, "test_it.py", "--volgraph-replay=kill 2", "--volgraph-seed=3", "--volgraph-scenes=7")
+    output = run_pytest(tmp_path, "test_it.py", "--volgraph-replay=kill 2", "--volgraph-seed=3", "--volgraph-scenes=7")
 
-    assert "4 passed" in said, said
+    assert "4 passed" in output, output
 
 
-def test_the_second_search_of_a_test_is_played_again_alone(tmp_path):
+def test_printed_command_replays_second_check_of_a_test(tmp_path):
     (tmp_path / "test_it.py").write_text(TWO_SEARCHES)
 
-    said = pytest_says(tmp_path)
-    story, _, command = said.partition("to replay it, run:\n")
+    output = run_pytest(tmp_path)
+    story, _, command = output.partition("to replay it, run:\n")
     _, test, replay = shlex.split(command.splitlines()[0])
 
     assert replay.startswith("--volgraph-replay=search 2: power ")
-    assert story[story.index("when ") :] in pytest_says(tmp_path, test, replay)
+    assert story[story.index("when ") :] in run_pytest(tmp_path, test, replay)
 
 
-def test_what_play_and_sweep_have_found_is_told_below_a_failed_assert(tmp_path):
+def test_play_and_sweep_reports_follow_failed_assert(tmp_path):
     (tmp_path / "test_it.py").write_text(FOUND)
 
-    scene, report, another = pytest_says(tmp_path).split("\n___")[1:]
+    scene, report, another = run_pytest(tmp_path).split("\n___")[1:]
 
     assert "seconds  one         two         last" in scene
     assert "\n    replay: sweep(..., given=[" in report
     assert "volgraph report" not in another.partition("short test summary")[0]
 
 
-def test_a_search_of_nothing_is_refused_and_a_short_one_says_so(tmp_path):
+def test_case_limit_warns_and_zero_is_rejected(tmp_path):
     (tmp_path / "test_it.py").write_text(BROKEN)
 
-    short = pytest_says(tmp_path, "--volgraph-scenes=1")
+    short = run_pytest(tmp_path, "--volgraph-scenes=1")
 
     assert "1 passed, 1 warning" in short
     assert "the command line limits this check to 1 cases" in short
-    assert "passed" not in pytest_says(tmp_path, "--volgraph-scenes=0")
+    assert "passed" not in run_pytest(tmp_path, "--volgraph-scenes=0")
 
 
 @pytest.mark.parametrize(("start", "path"), [("", "tests/test_it.py"), ("tests", "test_it.py")])
-def test_a_failure_prints_a_command_for_the_directory_where_pytest_was_started(tmp_path, start, path):
+def test_replay_command_is_relative_to_invocation_directory(tmp_path, start, path):
     (tmp_path / "pyproject.toml").write_text("[tool.pytest.ini_options]\n")
     (tmp_path / "tests").mkdir()
     (tmp_path / "tests/test_it.py").write_text(BROKEN)
 
-    said = pytest_says(tmp_path / start, path)
+    output = run_pytest(tmp_path / start, path)
 
-    assert f"\npytest {path}::TestNotes::test_keeps --volgraph-replay='power " in said, said
+    assert f"\npytest {path}::TestNotes::test_keeps --volgraph-replay='power " in output, output

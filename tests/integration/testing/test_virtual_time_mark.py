@@ -45,7 +45,7 @@ class TestInheritedMark:
 """
 
 
-def test_mark_takes_effect_or_is_refused(tmp_path):
+def test_virtual_time_mark_takes_effect_or_fails_test(tmp_path):
     (tmp_path / "conftest.py").write_text((ROOT / "tests/conftest.py").read_text())
     (tmp_path / "test_cases.py").write_text(CASES)
     report = tmp_path / "report.xml"

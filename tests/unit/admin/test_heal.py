@@ -1,4 +1,4 @@
-"""heal, pending and status of a volume: the names that a copy has missed, before and after a heal."""
+"""`heal`, `pending` and `status` of a volume report the paths that a replica missed."""
 
 import errno
 from collections.abc import Awaitable, Callable
@@ -60,7 +60,7 @@ def without_healer(name: str, *children: Translator) -> Afr:
 
 
 async def change_without(vol: Volume, switch: Switch) -> None:
-    """Write, make and remove names while one brick is away."""
+    """Write, create and remove entries while one brick is offline."""
     await vol.makedirs("/d/gone")
     await vol.write_bytes("/d/kept", b"old")
     await switch.rested()
@@ -71,14 +71,14 @@ async def change_without(vol: Volume, switch: Switch) -> None:
     switch.turn(off=False)
 
 
-async def test_what_a_brick_missed_is_pending_by_name_and_then_healed(anyio_backend: str) -> None:
+async def test_missed_changes_are_listed_by_path_then_healed(anyio_backend: str) -> None:
     a, b = switched("a"), switched("b")
     async with volgraph.open(without_healer("m", a, b)) as vol:
         await change_without(vol, b)
         pending = await vol.pending()
         status = vol.status()
         healed = await vol.heal()
-        a.turn(off=True)  # from here on only the healed brick answers
+        a.turn(off=True)  # from here on only the healed brick is online
         on_b = {path: await vol.read_bytes(path) for path in ("/d/kept", "/d/more")}
         names = sorted(await vol.listdir("/d"))
 
@@ -107,7 +107,7 @@ async def test_healing_one_path_leaves_the_others_pending(anyio_backend: str) ->
     assert [item.path for item in pending.pending] == [b"/two"]
 
 
-async def test_a_child_that_is_away_leaves_its_part_pending(anyio_backend: str) -> None:
+async def test_changes_stay_pending_while_replica_is_offline(anyio_backend: str) -> None:
     a, b = switched("a"), switched("b")
     async with volgraph.open(without_healer("m", a, b)) as vol:
         await change_without(vol, b)
@@ -118,7 +118,7 @@ async def test_a_child_that_is_away_leaves_its_part_pending(anyio_backend: str) 
     assert {item.path for item in report.pending} == {b"/d", b"/d/kept", b"/d/more"}
 
 
-async def test_a_mirror_of_mirrors_is_healed_at_every_level(anyio_backend: str) -> None:
+async def test_nested_mirrors_are_healed_at_every_level(anyio_backend: str) -> None:
     switches = [switched(name) for name in "abcd"]
     a, b, c, d = switches
     left, right = without_healer("left", a, b), without_healer("right", c, d)
@@ -133,24 +133,24 @@ async def test_a_mirror_of_mirrors_is_healed_at_every_level(anyio_backend: str) 
         for switch in (b, c, d):
             switch.turn(off=False)
         report = await vol.heal()
-        copies = []
+        replicas = []
         for kept in switches:
             for switch in switches:
                 switch.turn(off=switch is not kept)
-            copies.append(await vol.read_bytes("/f"))
+            replicas.append(await vol.read_bytes("/f"))
 
     assert report.clean
-    assert copies == [b"newest"] * 4
+    assert replicas == [b"newest"] * 4
 
 
-async def test_a_volume_without_replication_has_nothing_to_heal(anyio_backend: str) -> None:
+async def test_volume_without_replication_has_nothing_to_heal(anyio_backend: str) -> None:
     async with volgraph.open(Memory("m")) as vol:
         assert (await vol.heal(full=True)).clean
         assert (await vol.pending()).clean
         assert vol.status().pending is None
 
 
-async def test_each_object_is_told_with_its_path_as_soon_as_it_is_healed() -> None:
+async def test_heal_progress_reports_each_path_incrementally() -> None:
     switches = [switched(name) for name in "ab"]
     async with volgraph.open(without_healer("m", *switches)) as vol:
         await switches[1].rested()
@@ -161,20 +161,22 @@ async def test_each_object_is_told_with_its_path_as_soon_as_it_is_healed() -> No
         await vol.write_bytes("/top", b"missed")
         await switches[0].rested()
         switches[1].turn(off=False)
-        told = list[tuple[bytes | None, bool]]()
+        reported = list[tuple[bytes | None, bool]]()
 
         def progress(report: Any) -> None:
-            told.extend((item.path, switches[1].child.image() == switches[0].child.image()) for item in report.items)
+            reported.extend(
+                (item.path, switches[1].child.image() == switches[0].child.image()) for item in report.items
+            )
 
         report = await vol.heal(progress=progress)
 
-    assert sorted(path for path, _ in told) == sorted(item.path for item in report.healed)
-    assert {path for path, _ in told} == {b"/", b"/d", b"/d/e", b"/d/e/x", b"/d/e/y", b"/d/e/z", b"/top"}
-    assert not told[0][1]  # there was more to heal
+    assert sorted(path for path, _ in reported) == sorted(item.path for item in report.healed)
+    assert {path for path, _ in reported} == {b"/", b"/d", b"/d/e", b"/d/e/x", b"/d/e/y", b"/d/e/z", b"/top"}
+    assert not reported[0][1]  # there was more to heal
 
 
 @pytest.mark.both_loops
-async def test_what_the_background_healer_mends_meanwhile_counts_as_healed(anyio_backend: str) -> None:
+async def test_heal_report_includes_concurrent_background_heals(anyio_backend: str) -> None:
     a, b = switched("a"), switched("b")
     top = Afr("m", (a, b))
     async with volgraph.open(top) as vol:
@@ -193,15 +195,15 @@ async def test_what_the_background_healer_mends_meanwhile_counts_as_healed(anyio
     assert again.healed == []
 
 
-async def test_a_rate_is_a_number_of_bytes(anyio_backend: str) -> None:
+async def test_heal_rejects_non_positive_rate(anyio_backend: str) -> None:
     async with volgraph.open(without_healer("m", Memory("a"), Memory("b"))) as vol:
         for wrong in (0, -1, float("nan")):
             with pytest.raises(OSError, match="a number of bytes above 0"):
                 await vol.heal(rate=wrong)
 
 
-async def test_what_the_healer_in_the_background_does_for_an_accepted_copy_is_in_the_report() -> None:
-    """A command accepts the copy first, and asks for a heal a moment later."""
+async def test_heal_report_includes_background_heal_of_accepted_replica() -> None:
+    """The command accepts the replica first, and requests a heal a moment later."""
     full, new = MemoryStore(), MemoryStore()
     async with volgraph.open(Afr("m", [Memory("a", store=full), Memory("b")])) as vol:
         await vol.write_bytes("/x", b"text")
@@ -215,7 +217,7 @@ async def test_what_the_healer_in_the_background_does_for_an_accepted_copy_is_in
         assert not (await vol.heal(verify=True)).healed
 
 
-async def test_what_a_notebook_shows_of_a_volume_is_short(anyio_backend: str) -> None:
+async def test_status_and_heal_report_have_short_reprs(anyio_backend: str) -> None:
     async with volgraph.open(Afr("mirror", [Memory("a"), Switch("far", (Memory("b"),))])) as vol:
         vol.graph.node("far").turn(True)
         status, report = vol.status(), await vol.heal()
@@ -227,12 +229,12 @@ async def test_what_a_notebook_shows_of_a_volume_is_short(anyio_backend: str) ->
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("failures", [1, 1000])
-async def test_what_a_comparison_could_not_heal_is_not_forgotten_in_the_next_round(tmp_path, monkeypatch, failures):
-    """No mark tells of it. There is a next round because something else was healed."""
+async def test_verify_retries_failed_heal_in_next_pass(tmp_path, monkeypatch, failures):
+    """No pending counter records the difference. There is a next pass because something else was healed."""
     heal_object, left = runner.heal_object, [failures]
 
     async def failing(healing, found):
-        if healing.gfid.ino == folder and left[0]:
+        if healing.gfid.ino == directory and left[0]:
             left[0] -= 1
             raise OSError(errno.EIO, "the disk hesitates")
         return await heal_object(healing, found)
@@ -241,11 +243,11 @@ async def test_what_a_comparison_could_not_heal_is_not_forgotten_in_the_next_rou
         (tmp_path / name).mkdir()
     disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
     async with volgraph.open(Afr("mirror", disks, self_heal_daemon=False)) as vol:
-        await vol.mkdir("/folder")
-        folder = (await vol.stat("/folder")).st_ino
-        for path in ("a/new", "a/folder/new"):
+        await vol.mkdir("/dir")
+        directory = (await vol.stat("/dir")).st_ino
+        for path in ("a/new", "a/dir/new"):
             (tmp_path / path).write_bytes(b"by hand")
         monkeypatch.setattr(runner, "heal_object", failing)
         report = await vol.heal(verify=True)
     assert (tmp_path / "b/new").exists()
-    assert report.clean == (tmp_path / "b/folder/new").exists() == (failures == 1)
+    assert report.clean == (tmp_path / "b/dir/new").exists() == (failures == 1)

@@ -1,4 +1,4 @@
-"""Trees of a far volume are copied and removed many files at a time. In virtual time: a round takes a second."""
+"""Trees on a remote volume are copied and removed concurrently. A round trip takes one virtual second."""
 
 import asyncio
 import errno
@@ -19,23 +19,23 @@ from volgraph.vfs.dirs import ENTRIES_IN_FLIGHT
 FILES = {f"{number:02}": b"%d" % number * 100 for number in range(96)}
 
 
-class Watching(Translator):
-    """Counts the files that are written at the same time, has `room` for so many, and refuses one."""
+class WriterLimit(Translator):
+    """Counts concurrent writers. Fails with ENOSPC above `capacity` writers, and with EIO for `refused` contents."""
 
     refused = b""
-    room = 100
-    most = 0
+    capacity = 100
+    peak = 0
     writing = frozenset()
     cannot_close = frozenset()
-    """Contents for which there is no room at first, as is told only when the file is closed."""
+    """Contents whose first write fails with ENOSPC, but only when the file is closed."""
     full = frozenset()
 
     def writev(self, call, fd, data, offset, flags=0):
         self.writing |= {fd}
-        self.most = max(self.most, len(self.writing))
+        self.peak = max(self.peak, len(self.writing))
         if bytes(data) == self.refused:
             raise fail(errno.EIO)
-        if len(self.writing) > self.room:
+        if len(self.writing) > self.capacity:
             raise fail(errno.ENOSPC)
         if bytes(data) in self.cannot_close:
             self.cannot_close -= {bytes(data)}
@@ -50,12 +50,16 @@ class Watching(Translator):
 
 
 @asynccontextmanager
-async def far():
-    brick, there, here = Watching("brick", [Memory("disk")]), testing.simulated(1), testing.simulated(2)
-    there.network = here.network = FarHosts()
+async def remote_volume():
+    brick, server_seams, client_seams = (
+        WriterLimit("brick", [Memory("disk")]),
+        testing.simulated(1),
+        testing.simulated(2),
+    )
+    server_seams.network = client_seams.network = FarHosts()
     client = Client("far", remote_host="far", remote_port=1, remote_subvolume="brick")
     server = Server("server", [brick], listen_port=1, auth={"brick": "*"})
-    async with Graph(server, there), volgraph.open(client, seams=here, wait=100) as vol:
+    async with Graph(server, server_seams), volgraph.open(client, seams=client_seams, wait=100) as vol:
         yield vol, brick
 
 
@@ -71,11 +75,11 @@ async def copied(vol):
     return {name: await vol.read_bytes(f"/tree/{name}") for name in await vol.listdir("/tree")}
 
 
-def test_the_waits_overlap(tree):
+def test_tree_copy_and_removal_overlap_round_trips(tree):
     async def main():
-        async with far() as (vol, brick):
+        async with remote_volume() as (vol, brick):
             assert await rounds(vol.copy_in(tree, "/tree")) < len(FILES)
-            assert brick.most == ENTRIES_IN_FLIGHT
+            assert brick.peak == ENTRIES_IN_FLIGHT
             assert await rounds(vol.copy_out("/tree", tree.parent / "back")) < len(FILES)
             assert await rounds(vol.rmtree("/tree")) < len(FILES)
             assert await vol.listdir("/") == []
@@ -84,22 +88,22 @@ def test_the_waits_overlap(tree):
     assert {file.name: file.read_bytes() for file in (tree.parent / "back").iterdir()} == FILES
 
 
-def test_files_are_replaced_one_after_the_other(tree):
+def test_existing_files_are_replaced_sequentially(tree):
     async def main():
-        async with far() as (vol, brick):
+        async with remote_volume() as (vol, brick):
             await vol.mkdir("/tree")
             for name in FILES:
                 await vol.write_bytes(f"/tree/{name}", b"old")
             count = await vol.copy_in(tree, "/tree")
-            assert (count.files, count.failed, brick.most) == (len(FILES), 0, 1)
+            assert (count.files, count.failed, brick.peak) == (len(FILES), 0, 1)
             assert await copied(vol) == FILES
 
     testing.run(main, seed=0)
 
 
-def test_after_an_error_the_begun_files_are_finished_and_no_more_begin(tree):
+def test_error_finishes_started_files_and_starts_no_more(tree):
     async def main():
-        async with far() as (vol, brick):
+        async with remote_volume() as (vol, brick):
             brick.refused = FILES["03"]
             with pytest.raises(OSError, match=r"output error.*03"):
                 await vol.copy_in(tree, "/tree")
@@ -112,9 +116,9 @@ def test_after_an_error_the_begun_files_are_finished_and_no_more_begin(tree):
 
 
 @pytest.mark.parametrize("seconds", range(4, 16))
-def test_a_cancelled_copy_leaves_only_whole_files(tree, seconds):
+def test_cancelled_copy_leaves_only_whole_files(tree, seconds):
     async def main():
-        async with far() as (vol, _):
+        async with remote_volume() as (vol, _):
             await vol.mkdir("/tree")
             with anyio.move_on_after(seconds + 0.25):
                 await vol.copy_in(tree, "/tree")
@@ -123,35 +127,35 @@ def test_a_cancelled_copy_leaves_only_whole_files(tree, seconds):
     testing.run(main, seed=0)
 
 
-def test_the_bytes_of_a_file_that_is_copied_again_count_once(tree):
+def test_retried_file_counts_its_bytes_once(tree):
     async def main():
-        async with far() as (vol, brick):
-            brick.cannot_close, told = set(FILES.values()), []
-            count = await vol.copy_in(tree, "/tree", progress=lambda path, size: told.append(size))
+        async with remote_volume() as (vol, brick):
+            brick.cannot_close, reported = set(FILES.values()), []
+            count = await vol.copy_in(tree, "/tree", progress=lambda path, size: reported.append(size))
             assert (await copied(vol), brick.cannot_close) == (FILES, set())
-            assert count.bytes == sum(told) == sum(map(len, FILES.values()))
+            assert count.bytes == sum(reported) == sum(map(len, FILES.values()))
 
     testing.run(main, seed=0)
 
 
-def test_a_file_that_finds_no_room_beside_others_is_copied_alone(tree):
+def test_file_is_retried_alone_after_enospc(tree):
     async def main():
-        async with far() as (vol, brick):
-            brick.room = 3
+        async with remote_volume() as (vol, brick):
+            brick.capacity = 3
             count = await vol.copy_in(tree, "/tree")
             assert (count.files, count.failed, await copied(vol)) == (len(FILES), 0, FILES)
 
     testing.run(main, seed=0)
 
 
-def test_long_files_are_copied_alone(tmp_path):
+def test_large_files_are_copied_one_at_a_time(tmp_path):
     for name in "ab":
         (tmp_path / name).write_bytes(b"x" * BYTES_IN_FLIGHT)
 
     async def main():
-        async with far() as (vol, brick):
+        async with remote_volume() as (vol, brick):
             await vol.copy_in(tmp_path, "/tree")
-            assert brick.most == 1
+            assert brick.peak == 1
 
     testing.run(main, seed=0)
 
@@ -161,7 +165,7 @@ class Stop(BaseException):
 
 
 @pytest.mark.parametrize("error", [fail(errno.EEXIST), fail(errno.ENOSPC), Stop()])
-def test_what_a_callback_raises_ends_the_copy(tree, error):
+def test_exception_in_progress_callback_aborts_copy(tree, error):
     errors = [error]
 
     def progress(path, _):
@@ -169,7 +173,7 @@ def test_what_a_callback_raises_ends_the_copy(tree, error):
             raise errors.pop()
 
     async def main():
-        async with far() as (vol, _):
+        async with remote_volume() as (vol, _):
             with pytest.raises(type(error)):
                 await vol.copy_in(tree, "/tree", progress=progress)
             assert (await copied(vol)).items() < FILES.items()
@@ -177,7 +181,7 @@ def test_what_a_callback_raises_ends_the_copy(tree, error):
     testing.run(main, seed=0)
 
 
-def test_files_that_are_made_at_once_take_turns_on_the_disks_of_a_unify():
+def test_concurrent_creates_are_spread_evenly_by_round_robin():
     async def main():
         names, *disks = (DelayGen(name, [Memory(f"{name}-disk")], delay_percentage=100) for name in ("names", "a", "b"))
         pool = Unify("pool", disks, namespace=names, scheduler="rr")
@@ -188,17 +192,17 @@ def test_files_that_are_made_at_once_take_turns_on_the_disks_of_a_unify():
     assert testing.run(main, seed=0).value == [8, 8]
 
 
-def test_a_second_ctrl_c_names_the_file_that_it_leaves(tree):
+def test_second_cancellation_reports_leftover_file(tree):
     async def main():
-        async with far() as (vol, brick):
-            told = []
-            copying = asyncio.create_task(vol.copy_in(tree / "00", "/00", on_error=told.append))
-            while not brick.most:  # noqa: ASYNC110
+        async with remote_volume() as (vol, brick):
+            reported = []
+            copying = asyncio.create_task(vol.copy_in(tree / "00", "/00", on_error=reported.append))
+            while not brick.peak:  # noqa: ASYNC110
                 await anyio.sleep(0.1)
-            for pause in (1.25, 10):  # the second one comes while the file is looked for, to be removed
+            for pause in (1.25, 10):  # the second one arrives during the lookup that precedes the removal
                 copying.cancel()
                 await anyio.sleep(pause)
             assert await vol.exists("/00")
-            assert [(error.errno, error.filename) for error in told] == [(errno.EINTR, "/00")]
+            assert [(error.errno, error.filename) for error in reported] == [(errno.EINTR, "/00")]
 
     testing.run(main, seed=0)

@@ -27,12 +27,12 @@ def make_tree(root: Path) -> None:
     os.utime(root / "d", ns=(7, 8))
 
 
-def picture(root: Path) -> dict[bytes, tuple[int, int, bytes]]:
-    """Everything below a directory: mode, time, contents."""
+def snapshot(root: Path) -> dict[bytes, tuple[int, int, bytes]]:
+    """Return the mode, mtime and contents of everything below `root`."""
     found = {}
-    for folder, folders, files in os.walk(os.fsencode(root)):
-        for name in (b".", *folders, *files):
-            path = os.path.join(folder, name)
+    for directory, directories, files in os.walk(os.fsencode(root)):
+        for name in (b".", *directories, *files):
+            path = os.path.join(directory, name)
             st = os.lstat(path)
             data = os.readlink(path) if os.path.islink(path) else b""
             if os.path.isfile(path) and not data:
@@ -41,20 +41,20 @@ def picture(root: Path) -> dict[bytes, tuple[int, int, bytes]]:
     return found
 
 
-async def test_a_tree_comes_out_as_it_went_in(vol: Volume, tmp_path: Path) -> None:
+async def test_tree_round_trip_preserves_contents_and_metadata(vol: Volume, tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
     source.mkdir()
     make_tree(source)
     count = await vol.copy_in(source, "/copy")
     out = await vol.copy_out("/copy", target)
 
-    assert picture(target) == picture(source)
+    assert snapshot(target) == snapshot(source)
     assert (count.files, count.directories, count.symlinks) == (4, 4, 2)
     assert out == count
     assert count.bytes == 3_000_007
 
 
-async def test_copying_again_replaces_files_and_fills_directories(vol: Volume, tmp_path: Path) -> None:
+async def test_second_copy_replaces_files_and_merges_directories(vol: Volume, tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
     source.mkdir()
     make_tree(source)
@@ -77,19 +77,19 @@ async def test_one_file_is_copied_to_the_name_given(vol: Volume, tmp_path: Path)
     assert (tmp_path / "h").read_bytes() == b"text"
 
 
-async def test_only_what_is_chosen_is_copied_and_progress_is_told(scratch: Volume, tmp_path: Path) -> None:
+async def test_copy_applies_filter_and_reports_progress(scratch: Volume, tmp_path: Path) -> None:
     for name in ("a", "b", "c"):
         (tmp_path / name).write_bytes(b"12")
-    told: list[tuple[str, int]] = []
+    reported: list[tuple[str, int]] = []
     await scratch.copy_in(
-        tmp_path, "/t", choose=lambda path: not path.endswith("b"), progress=lambda *step: told.append(step)
+        tmp_path, "/t", choose=lambda path: not path.endswith("b"), progress=lambda *step: reported.append(step)
     )
 
     assert sorted(await scratch.listdir("/t")) == ["a", "c"]
-    assert told == [("/t", 0), ("/t/a", 2), ("/t/c", 2)]
+    assert reported == [("/t", 0), ("/t/a", 2), ("/t/c", 2)]
 
 
-async def test_a_file_in_the_way_of_a_directory_is_an_error_and_stays(vol: Volume, tmp_path: Path) -> None:
+async def test_copying_directory_onto_file_fails_and_keeps_file(vol: Volume, tmp_path: Path) -> None:
     (tmp_path / "s/d").mkdir(parents=True)
     await vol.mkdir("/t")
     await vol.write_bytes("/t/d", b"mine")
@@ -99,7 +99,7 @@ async def test_a_file_in_the_way_of_a_directory_is_an_error_and_stays(vol: Volum
     assert await vol.read_bytes("/t/d") == b"mine"
 
 
-async def test_nothing_is_written_through_a_local_link_that_stands_in_the_way(scratch: Volume, tmp_path: Path) -> None:
+async def test_copy_out_does_not_write_through_existing_symlink(scratch: Volume, tmp_path: Path) -> None:
     outside, target = tmp_path / "outside", tmp_path / "target"
     outside.mkdir()
     target.mkdir()
@@ -120,7 +120,7 @@ async def test_nothing_is_written_through_a_local_link_that_stands_in_the_way(sc
     assert (outside / "f").read_bytes() == b"precious"
 
 
-async def test_a_fifo_at_the_place_of_a_file_does_not_block_the_copy(scratch: Volume, tmp_path: Path) -> None:
+async def test_copy_onto_fifo_fails_without_blocking(scratch: Volume, tmp_path: Path) -> None:
     await scratch.write_bytes("/f", b"x")
     os.mkfifo(tmp_path / "f")
     with pytest.raises(OSError) as caught:
@@ -129,7 +129,7 @@ async def test_a_fifo_at_the_place_of_a_file_does_not_block_the_copy(scratch: Vo
     assert (caught.value.errno, caught.value.filename) == (errno.ENXIO, f"{tmp_path}/f")
 
 
-async def test_errors_of_a_copy_name_paths_as_text(scratch: Volume, tmp_path: Path) -> None:
+async def test_copy_errors_have_str_filenames(scratch: Volume, tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError) as outside:
         await scratch.copy_in(tmp_path / "none", "/t")
     with pytest.raises(FileNotFoundError) as inside:

@@ -1,5 +1,4 @@
-"""Copies that fail: they name the error and go on, write nothing outside of the target, and refuse to copy into
-themselves."""
+"""A copy reports each failure and continues, writes nothing outside its target, and never copies into itself."""
 
 import errno
 import os
@@ -24,10 +23,10 @@ MEBI = 1 << 20
 
 
 @attrs.define(eq=False)
-class Bad(Translator):
-    """Nothing called `bad` can be made, and nothing of which `spoilt` holds the gfid can be read."""
+class FailsChosenFiles(Translator):
+    """Fails to create `bad` and `bad-directory`, and to read the gfids in `unreadable`."""
 
-    spoilt: set[Gfid] = attrs.field(factory=set, kw_only=True)
+    unreadable: set[Gfid] = attrs.field(factory=set, kw_only=True)
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
         if loc.name == b"bad":
@@ -40,14 +39,14 @@ class Bad(Translator):
         return self.child.mkdir(call, loc, mode, umask)
 
     def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Awaitable[Data]:
-        if fd.gfid in self.spoilt:
+        if fd.gfid in self.unreadable:
             raise fail(errno.EIO, "the disk")
         return self.child.readv(call, fd, size, offset, flags)
 
 
 @attrs.define(eq=False)
-class Breaking(Translator):
-    """Of a file called `broken` nothing can be read behind the first two MiB."""
+class FailsMidFile(Translator):
+    """Fails reads past the first 2 MiB of the file named `broken`."""
 
     broken: Gfid = attrs.field(init=False, default=NULL_GFID)
 
@@ -63,46 +62,48 @@ class Breaking(Translator):
         return self.child.readv(call, fd, size, offset, flags)
 
 
-def told(errors: list[OSError]) -> list[tuple[int | None, object]]:
+def summarize(errors: list[OSError]) -> list[tuple[int | None, object]]:
     return sorted((error.errno, error.filename) for error in errors)
 
 
-async def test_what_cannot_be_made_is_told_by_name_and_the_rest_is_copied(tmp_path: Path, anyio_backend: str) -> None:
+async def test_copy_reports_create_errors_and_continues(tmp_path: Path, anyio_backend: str) -> None:
     for name in ("a/bad-directory", "d"):
         (tmp_path / name).mkdir(parents=True)
     for name in ("bad", "a/bad", "a/bad-directory/lost", "a/good", "good"):
         (tmp_path / name).write_bytes(b"text")
     errors: list[OSError] = []
-    async with volgraph.open(Bad("bad", (Memory("m"),))) as vol:
+    async with volgraph.open(FailsChosenFiles("bad", (Memory("m"),))) as vol:
         count = await vol.copy_in(tmp_path, "/t", on_error=errors.append)
-        made = sorted([os.path.join(above, name) async for above, folders, files in vol.walk("/") for name in files])
+        made = sorted(
+            [os.path.join(parent, name) async for parent, directories, files in vol.walk("/") for name in files]
+        )
 
-    assert told(errors) == [(errno.ENOSPC, f"/t/{name}") for name in ("a/bad", "a/bad-directory", "bad")]
+    assert summarize(errors) == [(errno.ENOSPC, f"/t/{name}") for name in ("a/bad", "a/bad-directory", "bad")]
     assert made == ["/t/a/good", "/t/good"]
     assert (count.failed, count.files) == (3, 2)
 
 
-async def test_what_cannot_be_read_is_told_by_name_and_the_rest_is_copied(tmp_path: Path, anyio_backend: str) -> None:
-    top = Bad("bad", (Memory("m"),))
+async def test_copy_reports_read_errors_and_continues(tmp_path: Path, anyio_backend: str) -> None:
+    top = FailsChosenFiles("bad", (Memory("m"),))
     errors: list[OSError] = []
     async with volgraph.open(top) as vol:
         await vol.mkdir("/t")
         for name in ("a", "b", "c"):
             await vol.write_bytes(f"/t/{name}", b"text")
-        top.spoilt.add((await vol._find("/t/b", False)).gfid)
+        top.unreadable.add((await vol._find("/t/b", False)).gfid)
         count = await vol.copy_out("/t", tmp_path / "out", on_error=errors.append)
 
-    assert told(errors) == [(errno.EIO, "/t/b")]
+    assert summarize(errors) == [(errno.EIO, "/t/b")]
     assert errors[0].__notes__ == ["from the disk"]
     assert sorted(os.listdir(tmp_path / "out")) == ["a", "c"]
     assert (tmp_path / "out/c").read_bytes() == b"text"
     assert (count.failed, count.files) == (1, 2)
 
 
-async def test_without_anybody_to_tell_the_first_failure_ends_it(tmp_path: Path, anyio_backend: str) -> None:
+async def test_first_failure_aborts_copy_without_error_handler(tmp_path: Path, anyio_backend: str) -> None:
     for name in ("bad", "good"):
         (tmp_path / name).write_bytes(b"text")
-    async with volgraph.open(Bad("bad", (Memory("m"),))) as vol:
+    async with volgraph.open(FailsChosenFiles("bad", (Memory("m"),))) as vol:
         with pytest.raises(OSError) as caught:
             await vol.copy_in(tmp_path, "/t")
         assert await vol.listdir("/t") == []
@@ -110,35 +111,35 @@ async def test_without_anybody_to_tell_the_first_failure_ends_it(tmp_path: Path,
     assert (caught.value.errno, caught.value.filename) == (errno.ENOSPC, "/t/bad")
 
 
-@pytest.mark.parametrize("stood_there", [False, True], ids=["a new name", "a name that was there"])
-async def test_of_a_file_that_breaks_off_only_what_the_copy_has_made_is_removed(
-    tmp_path: Path, anyio_backend: str, stood_there: bool
+@pytest.mark.parametrize("existed", [False, True], ids=["new", "existing"])
+async def test_partial_file_is_removed_only_if_copy_created_it(
+    tmp_path: Path, anyio_backend: str, existed: bool
 ) -> None:
-    """Under its name it would look whole. So out of a volume, where the source fails, as into one that is full."""
-    top = Breaking("breaking", (Memory("m", size_limit=8 * MEBI),))
+    """A partial file would look complete. Covers a failing source (copy out) and a full volume (copy in)."""
+    top = FailsMidFile("breaking", (Memory("m", size_limit=8 * MEBI),))
     (tmp_path / "in").mkdir()
     for name, size in (("long", 9), ("brief", 1)):
         (tmp_path / "in" / name).write_bytes(bytes(size * MEBI))
     errors: list[OSError] = []
     async with volgraph.open(top) as vol:
         await vol.mkdir("/t")
-        if stood_there:
+        if existed:
             (tmp_path / "out").mkdir()
             (tmp_path / "out/broken").write_bytes(b"old")
             await vol.write_bytes("/t/long", b"old")
         await vol.copy_in(tmp_path / "in", "/t", on_error=errors.append)
-        assert sorted(await vol.listdir("/t")) == ["brief", *["long"] * stood_there]
-        if stood_there:
+        assert sorted(await vol.listdir("/t")) == ["brief", *["long"] * existed]
+        if existed:
             await vol.unlink("/t/long")
         await vol.write_bytes("/t/broken", bytes(4 * MEBI))
         await vol.copy_out("/t", tmp_path / "out", on_error=errors.append)
-        assert sorted(os.listdir(tmp_path / "out")) == ["brief", *["broken"] * stood_there]
+        assert sorted(os.listdir(tmp_path / "out")) == ["brief", *["broken"] * existed]
 
     assert [error.errno for error in errors] == [errno.ENOSPC, errno.EIO]
 
 
 @pytest.mark.both_loops
-async def test_a_copy_that_is_cancelled_leaves_no_half_file(tmp_path: Path, anyio_backend: str) -> None:
+async def test_cancelled_copy_leaves_no_partial_file(tmp_path: Path, anyio_backend: str) -> None:
     (tmp_path / "f").write_bytes(bytes(64 * MEBI))
     async with volgraph.open(Memory("m")) as vol:
         with anyio.CancelScope() as scope:
@@ -149,11 +150,10 @@ async def test_a_copy_that_is_cancelled_leaves_no_half_file(tmp_path: Path, anyi
     assert left == []
 
 
-async def test_what_a_copy_goes_through_or_into_stays_though_it_breaks_off(tmp_path: Path, anyio_backend: str) -> None:
-    """A link that was named as the goal, and what is no file."""
+async def test_failed_copy_keeps_destination_symlink_and_its_target(tmp_path: Path, anyio_backend: str) -> None:
     (tmp_path / "behind").write_bytes(b"old")
     (tmp_path / "link").symlink_to("behind")
-    async with volgraph.open(Breaking("breaking", (Memory("m"),))) as vol:
+    async with volgraph.open(FailsMidFile("breaking", (Memory("m"),))) as vol:
         await vol.write_bytes("/broken", bytes(4 * MEBI))
         with pytest.raises(OSError):
             await vol.copy_out("/broken", tmp_path / "link")
@@ -163,7 +163,7 @@ async def test_what_a_copy_goes_through_or_into_stays_though_it_breaks_off(tmp_p
     assert stat.S_ISCHR(os.stat("/dev/full").st_mode)
 
 
-async def test_a_long_file_is_told_on_its_way_and_all_bytes_once(scratch: Volume, tmp_path: Path) -> None:
+async def test_large_file_progress_counts_each_byte_once(scratch: Volume, tmp_path: Path) -> None:
     (tmp_path / "t").mkdir()
     (tmp_path / "t/long").write_bytes(bytes(40 * MEBI))
     (tmp_path / "t/short").write_bytes(b"12345")
@@ -174,7 +174,7 @@ async def test_a_long_file_is_told_on_its_way_and_all_bytes_once(scratch: Volume
 
 
 @attrs.define(eq=False)
-class Unlisted(Translator):
+class FailsListings(Translator):
     """No directory but the root can be listed, and the attributes of none can be read."""
 
     def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
@@ -186,11 +186,9 @@ class Unlisted(Translator):
         raise fail(errno.EIO, "the disk")
 
 
-async def test_a_directory_of_which_only_a_part_comes_has_its_mode_and_times(
-    tmp_path: Path, anyio_backend: str
-) -> None:
-    """Until it is filled only its owner may use it: so it must not stay."""
-    async with volgraph.open(Unlisted("unlisted", (Memory("m"),))) as vol:
+async def test_partly_copied_directory_gets_its_mode_and_times(tmp_path: Path, anyio_backend: str) -> None:
+    """A directory is private to its owner while it is filled, and must not stay so."""
+    async with volgraph.open(FailsListings("unlisted", (Memory("m"),))) as vol:
         await vol.mkdir("/d")
         await vol.chmod("/d", 0o2751)
         await vol.utime("/d", ns=(11, 22_000_000_033))
@@ -202,9 +200,7 @@ async def test_a_directory_of_which_only_a_part_comes_has_its_mode_and_times(
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("how", ["an error", "a cancellation"])
-async def test_a_copy_that_breaks_off_leaves_directories_that_others_can_use(
-    tmp_path: Path, anyio_backend: str, how: str
-) -> None:
+async def test_aborted_copy_still_sets_directory_modes_and_times(tmp_path: Path, anyio_backend: str, how: str) -> None:
     (tmp_path / "t/deep").mkdir(parents=True)
     (tmp_path / "t/deep" / ("bad" if how == "an error" else "long")).write_bytes(bytes(8 * MEBI))
     for path in ("t/deep", "t"):
@@ -212,13 +208,13 @@ async def test_a_copy_that_breaks_off_leaves_directories_that_others_can_use(
         os.utime(tmp_path / path, ns=(11, 22))
     scope = anyio.CancelScope()
 
-    def tell(path: str, size: int) -> None:
+    def progress(path: str, size: int) -> None:
         if path == "/t/deep" and how == "a cancellation":
             scope.cancel()
 
-    async with volgraph.open(Bad("bad", (Memory("m"),))) as vol:
+    async with volgraph.open(FailsChosenFiles("bad", (Memory("m"),))) as vol:
         with scope, suppress(OSError):
-            await vol.copy_in(tmp_path / "t", "/t", progress=tell)
+            await vol.copy_in(tmp_path / "t", "/t", progress=progress)
         found = [await vol.stat(path) for path in ("/t", "/t/deep")]
 
     assert scope.cancelled_caught == (how == "a cancellation")
@@ -228,7 +224,7 @@ async def test_a_copy_that_breaks_off_leaves_directories_that_others_can_use(
 # --- bounds ----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_link_that_takes_the_place_of_a_file_meanwhile_is_not_read(scratch: Volume, tmp_path: Path) -> None:
+async def test_symlink_swapped_in_for_source_file_is_not_followed(scratch: Volume, tmp_path: Path) -> None:
     (tmp_path / "t").mkdir()
     (tmp_path / "secret").write_bytes(b"secret")
     (tmp_path / "t/f").write_bytes(b"plain")
@@ -245,7 +241,7 @@ async def test_a_link_that_takes_the_place_of_a_file_meanwhile_is_not_read(scrat
     assert await scratch.listdir("/t") == []
 
 
-async def test_a_fifo_that_replaces_a_file_meanwhile_does_not_block_the_copy(scratch: Volume, tmp_path: Path) -> None:
+async def test_fifo_swapped_in_for_source_file_does_not_block(scratch: Volume, tmp_path: Path) -> None:
     (tmp_path / "t").mkdir()
     (tmp_path / "t/f").write_bytes(b"plain")
 
@@ -260,9 +256,7 @@ async def test_a_fifo_that_replaces_a_file_meanwhile_does_not_block_the_copy(scr
     assert (caught.value.errno, caught.value.filename) == (errno.ESTALE, f"{tmp_path}/t/f")
 
 
-async def test_nothing_is_written_through_a_link_of_the_volume_that_stands_in_the_way(
-    vol: Volume, tmp_path: Path
-) -> None:
+async def test_copy_in_does_not_write_through_existing_symlink(vol: Volume, tmp_path: Path) -> None:
     (tmp_path / "t").mkdir()
     (tmp_path / "t/f").write_bytes(b"new")
     await vol.mkdir("/t")
@@ -275,7 +269,7 @@ async def test_nothing_is_written_through_a_link_of_the_volume_that_stands_in_th
     assert await vol.read_bytes("/precious") == b"old"
 
 
-async def test_the_goal_itself_may_be_a_link_as_it_was_named(vol: Volume, tmp_path: Path) -> None:
+async def test_symlink_named_as_destination_is_followed(vol: Volume, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"new")
     await vol.write_bytes("/behind", b"old")
     await vol.symlink("behind", "/link")
@@ -287,7 +281,7 @@ async def test_the_goal_itself_may_be_a_link_as_it_was_named(vol: Volume, tmp_pa
     assert (tmp_path / "there").read_bytes() == b"new"
 
 
-async def test_a_device_is_written_to_and_stays_what_it_is(scratch: Volume, tmp_path: Path) -> None:
+async def test_copy_to_device_keeps_its_type_and_mode(scratch: Volume, tmp_path: Path) -> None:
     device = "/dev/null"
     if os.geteuid() == 0:  # only root could change it, if this did not work
         device = str(tmp_path / "null")
@@ -300,11 +294,11 @@ async def test_a_device_is_written_to_and_stays_what_it_is(scratch: Volume, tmp_
     assert os.stat(device).st_mode == before
 
 
-# --- itself ----------------------------------------------------------------------------------------------------------
+# --- copies onto itself----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("source", "goal"),
+    ("source", "destination"),
     [
         ("/t", "/t"),
         ("/t", "/t/"),
@@ -320,7 +314,7 @@ async def test_a_device_is_written_to_and_stays_what_it_is(scratch: Volume, tmp_
         ("/t/f", "/soft"),
     ],
 )
-async def test_nothing_is_copied_onto_or_into_itself(scratch: Volume, source: str, goal: str) -> None:
+async def test_nothing_is_copied_onto_or_into_itself(scratch: Volume, source: str, destination: str) -> None:
     vol = scratch
     await vol.makedirs("/t/d")
     await vol.write_bytes("/t/f", b"text")
@@ -328,14 +322,14 @@ async def test_nothing_is_copied_onto_or_into_itself(scratch: Volume, source: st
     await vol.symlink("t", "/link")
     await vol.symlink("t/f", "/soft")
     with pytest.raises(OSError) as caught:
-        await Copy(VolumeTree(vol), VolumeTree(vol)).run(source, goal)
+        await Copy(VolumeTree(vol), VolumeTree(vol)).run(source, destination)
 
     assert (caught.value.errno, caught.value.filename) == (errno.EINVAL, source)
-    assert [above async for above, _, _ in vol.walk("/")] == ["/", "/t", "/t/d"]
+    assert [parent async for parent, _, _ in vol.walk("/")] == ["/", "/t", "/t/d"]
     assert await vol.read_bytes("/t/f") == b"text"
 
 
-async def test_a_hard_link_of_a_file_is_not_emptied_by_its_own_copy(vol: Volume) -> None:
+async def test_copy_onto_hard_link_of_source_is_refused(vol: Volume) -> None:
     for name in ("/t", "/u"):
         await vol.mkdir(name)
     await vol.write_bytes("/t/f", b"text")
@@ -347,7 +341,7 @@ async def test_a_hard_link_of_a_file_is_not_emptied_by_its_own_copy(vol: Volume)
     assert await vol.read_bytes("/t/f") == b"text"
 
 
-async def test_a_volume_is_not_filled_with_its_own_brick(tmp_path: Path, anyio_backend: str) -> None:
+async def test_copy_between_volume_and_own_brick_is_refused(tmp_path: Path, anyio_backend: str) -> None:
     (tmp_path / "brick/d").mkdir(parents=True)
     (tmp_path / "brick/d/f").write_bytes(b"text")
     (tmp_path / "brick.txt").write_bytes(b"beside it")
@@ -366,4 +360,4 @@ async def test_a_volume_is_not_filled_with_its_own_brick(tmp_path: Path, anyio_b
 
         assert await vol.listdir("/whole") == ["brick.txt"]
         assert await vol.read_bytes("/d/f") == b"text"
-    assert told(errors) == [(errno.EINVAL, f"{tmp_path}/brick")]
+    assert summarize(errors) == [(errno.EINVAL, f"{tmp_path}/brick")]

@@ -1,4 +1,4 @@
-"""The mount waits a moment for the next request, and only while that pays."""
+"""The mount polls briefly for the next request, but only while requests are frequent."""
 
 import os
 from collections.abc import Iterator
@@ -18,49 +18,49 @@ def pipe(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[int, int]]:
         os.close(end)
 
 
-class Time:
-    """Each look at the clock takes a third of the wait."""
+class FakeClock:
+    """Advances by a third of the polling time on each read."""
 
     def __init__(self) -> None:
-        self.looks = 0
+        self.reads = 0
 
     def monotonic(self) -> float:
-        self.looks += 1
-        return self.looks * channel.SECONDS / 3
+        self.reads += 1
+        return self.reads * channel.SECONDS / 3
 
 
 @pytest.fixture
-def time(monkeypatch: pytest.MonkeyPatch) -> Time:
-    monkeypatch.setattr(channel, "time", time := Time())
+def time(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
+    monkeypatch.setattr(channel, "time", time := FakeClock())
     return time
 
 
-def waits(waiting: BusyPoller, time: Time) -> bool:
-    """Does it wait in vain once more?"""
-    before = time.looks
-    assert not waiting.until_request()
-    return time.looks > before
+def polls(poller: BusyPoller, time: FakeClock) -> bool:
+    """Return whether the poller polls when there is no request."""
+    before = time.reads
+    assert not poller.until_request()
+    return time.reads > before
 
 
-def test_a_request_that_comes_meanwhile_ends_the_wait(
-    pipe: tuple[int, int], time: Time, monkeypatch: pytest.MonkeyPatch
+def test_polling_stops_when_request_arrives(
+    pipe: tuple[int, int], time: FakeClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "sched_yield", lambda: os.write(pipe[1], b"request"))
     assert BusyPoller(pipe[0]).until_request()
 
 
-def test_a_program_that_asks_now_and_then_is_seldom_waited_for(pipe: tuple[int, int], time: Time) -> None:
-    waiting = BusyPoller(pipe[0])
-    assert sum(waits(waiting, time) for _ in range(3 * TRY_AGAIN)) == MISSES_MAX + 2
+def test_polling_backs_off_when_requests_are_rare(pipe: tuple[int, int], time: FakeClock) -> None:
+    poller = BusyPoller(pipe[0])
+    assert sum(polls(poller, time) for _ in range(3 * TRY_AGAIN)) == MISSES_MAX + 2
 
     os.write(pipe[1], b"x")
-    assert waiting.until_request()
+    assert poller.until_request()
     os.read(pipe[0], 1)
-    assert waits(waiting, time)  # it is busy again
+    assert polls(poller, time)  # it is busy again
 
 
-def test_one_processor_is_left_to_the_program(
-    pipe: tuple[int, int], time: Time, monkeypatch: pytest.MonkeyPatch
+def test_polling_is_disabled_on_single_cpu(
+    pipe: tuple[int, int], time: FakeClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0})
-    assert not waits(BusyPoller(pipe[0]), time)
+    assert not polls(BusyPoller(pipe[0]), time)

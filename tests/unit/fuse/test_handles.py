@@ -31,7 +31,7 @@ def forget(mount: FakeKernel, *nodes: int) -> None:
         mount.send(Request.FORGET, abi.FORGET.pack(1), node)
 
 
-async def test_handles_follow_a_directory_that_another_client_has_renamed() -> None:
+async def test_handles_survive_directory_rename_by_another_client() -> None:
     async with Graph(Memory("brick")) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
         directory = abi.ENTRY.unpack(await one.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0"))[0]
         file = await mknod(one, b"f", directory)
@@ -45,7 +45,7 @@ async def test_handles_follow_a_directory_that_another_client_has_renamed() -> N
         assert one.device.session.nodes.numbers == [abi.ROOT]
 
 
-async def test_the_oldest_handles_expire_until_the_next_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_oldest_handles_expire_until_next_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "EVICTED_MAX", 1)
     async with fake_kernel(Memory("brick")) as mount:
         old, new = await mknod(mount, b"old"), await mknod(mount, b"new")

@@ -55,7 +55,7 @@ async def abandon(mount: FakeKernel, top: Holding, kind: Request, body: bytes, n
     return resume
 
 
-async def test_a_later_write_does_not_overtake_an_abandoned_one() -> None:
+async def test_later_write_does_not_overtake_abandoned_one() -> None:
     top = Holding("top", [Memory("brick")])
     async with fake_kernel(top) as mount:
         node, file = await mount.made("f")
@@ -68,7 +68,7 @@ async def test_a_later_write_does_not_overtake_an_abandoned_one() -> None:
         assert await mount.read(file, 9) == b"new"
 
 
-async def test_the_target_directory_waits_for_an_abandoned_rename() -> None:
+async def test_target_directory_waits_for_abandoned_rename() -> None:
     top = Holding("top", [Memory("brick")])
     async with fake_kernel(top) as mount:
         node, _ = await mount.made("f")
@@ -81,7 +81,7 @@ async def test_the_target_directory_waits_for_an_abandoned_rename() -> None:
 
 
 @pytest.mark.parametrize("kind", [Request.CREATE, Request.OPENDIR, Request.READDIRPLUS])
-async def test_an_abandoned_request_leaks_no_node_or_file(kind: Request) -> None:
+async def test_abandoned_request_leaks_no_node_or_file(kind: Request) -> None:
     top = Holding("top", [Memory("brick")])
     async with fake_kernel(top) as mount:
         for name in "ab":

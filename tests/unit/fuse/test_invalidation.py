@@ -1,4 +1,4 @@
-"""The kernel is told what other clients change."""
+"""Changes by other clients invalidate the kernel's caches."""
 
 import anyio
 import pytest
@@ -19,10 +19,10 @@ def anyio_backend():
 
 
 @pytest.mark.anyio
-async def test_no_news_comes_before_the_greeting() -> None:
+async def test_no_invalidation_is_sent_before_init() -> None:
     """Linux refuses it with EINVAL."""
     async with Graph(Memory("brick")) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
-        outdated = Invalidator(one.device)
+        invalidator = Invalidator(one.device)
         try:
             await two.made("before")
             await anyio.sleep(0.05)
@@ -32,11 +32,11 @@ async def test_no_news_comes_before_the_greeting() -> None:
                 await anyio.wait_readable(one.socket)
             assert abi.ANSWER.unpack_from(one.socket.recv(1 << 16)) == (40, abi.NOTIFY_INVAL_INODE, 0)
         finally:
-            await outdated.stop()
+            await invalidator.stop()
 
 
-class Slow(Translator):
-    """Its answer to a lookup is on its way until `arrives` is set."""
+class HeldLookup(Translator):
+    """Holds back its reply to a lookup until `arrives` is set."""
 
     found: anyio.Event
     arrives: anyio.Event
@@ -50,43 +50,43 @@ class Slow(Translator):
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(("is_written", "seconds"), [(True, 0), (False, 1)])
-async def test_an_answer_that_news_has_overtaken_is_not_cached(is_written: bool, seconds: int) -> None:
-    """Else a file that another machine has just made stays empty here, and `mv` takes that for all of it."""
-    slow = Slow("slow", [Memory("brick")])
+async def test_lookup_reply_overtaken_by_invalidation_is_not_cached(is_written: bool, seconds: int) -> None:
+    """Otherwise a file that another client has just written looks empty here, and `mv` moves no data."""
+    slow = HeldLookup("slow", [Memory("brick")])
     slow.found, slow.arrives = anyio.Event(), anyio.Event()
     async with Graph(slow) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
         _, file = await two.made("f")
-        outdated = Invalidator(one.device)
+        invalidator = Invalidator(one.device)
         try:
             await one.ask(Request.INIT, abi.INIT.pack(7, 38, 0, 0))
-            asked = one.send(Request.LOOKUP, b"f\0")
+            request = one.send(Request.LOOKUP, b"f\0")
             await slow.found.wait()
             if is_written:
                 await two.write(file, b"text")
-                await outdated.wait_until_sent()
+                await invalidator.wait_until_sent()
             slow.arrives.set()
-            assert abi.ENTRY.unpack(await one.answer(asked))[2:4] == (seconds, seconds)
+            assert abi.ENTRY.unpack(await one.answer(request))[2:4] == (seconds, seconds)
             assert abi.ENTRY.unpack(await one.ask(Request.LOOKUP, b"f\0"))[2:4] == (1, 1)
         finally:
-            await outdated.stop()
+            await invalidator.stop()
 
 
 @pytest.mark.anyio
-async def test_news_of_an_object_that_the_kernel_does_not_have_yet_is_told_again(
+async def test_invalidation_of_inode_unknown_to_kernel_is_resent_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with Graph(Memory("brick")) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
         number, file = await two.made("f")
         await one.ask(Request.INIT, abi.INIT.pack(7, 38, 0, 0))
         await one.ask(Request.LOOKUP, b"f\0")
-        outdated, sent = Invalidator(one.device), list[bytes]()
-        monkeypatch.setattr(outdated, "_send", lambda message: bool(sent.append(message)))  # ENOENT each time
+        invalidator, sent = Invalidator(one.device), list[bytes]()
+        monkeypatch.setattr(invalidator, "_send", lambda message: bool(sent.append(message)))  # ENOENT each time
         try:
             await two.write(file, b"text")
-            await outdated.wait_until_sent()
+            await invalidator.wait_until_sent()
             await until(lambda: sent.count(abi.outdated(number)) >= 2)
             await anyio.sleep(2 * AGAIN_SECONDS)  # a third message would be due
-            await outdated.wait_until_sent()
+            await invalidator.wait_until_sent()
             assert sent.count(abi.outdated(number)) == 2
         finally:
-            await outdated.stop()
+            await invalidator.stop()

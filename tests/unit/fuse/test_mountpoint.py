@@ -1,4 +1,4 @@
-"""What a person is told where nothing can be mounted. No test here mounts anything."""
+"""Mount point checks and their error messages. No test here mounts anything."""
 
 import errno
 import os
@@ -16,14 +16,16 @@ from volgraph.translators import Posix
 
 
 @pytest.mark.parametrize("user", [0, 1000])
-def test_a_machine_without_fuse(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, user: int) -> None:
+def test_missing_fuse_device_error_suggests_modprobe(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, user: int
+) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: user)
     monkeypatch.setattr(mountpoint, "DEVICE", str(tmp_path / "none"))
     with pytest.raises(OSError, match=r"modprobe fuse.*--device /dev/fuse"):
         mount(str(tmp_path), "spec", set(), allow_other=False)
 
 
-def test_an_ordinary_user_without_the_program_that_mounts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_fusermount_error_suggests_package(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setattr(mountpoint, "DEVICE", str(tmp_path))
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -31,7 +33,7 @@ def test_an_ordinary_user_without_the_program_that_mounts(monkeypatch: pytest.Mo
         mount(str(tmp_path), "spec", set(), allow_other=False)
 
 
-def test_the_mount_table_is_asked_and_not_the_directory(tmp_path: Path) -> None:
+def test_mounted_at_reads_mount_table(tmp_path: Path) -> None:
     there = mounted_at("/proc")
     assert there is not None
     assert there.type == "proc"
@@ -40,7 +42,7 @@ def test_the_mount_table_is_asked_and_not_the_directory(tmp_path: Path) -> None:
     assert real_path(str(tmp_path / "link")) == "/proc"
 
 
-def test_a_server_that_still_settles_hides_no_new_mount_with_the_same_number(tmp_path: Path) -> None:
+def test_exiting_server_does_not_hide_new_mounts_liveness_socket(tmp_path: Path) -> None:
     point = MountPoint(f"test:{os.getpid()}", str(tmp_path), "fuse.volgraph", "spec")
     assert liveness_sockets(point) == set()
     with liveness_socket(point) as settling:
@@ -54,7 +56,7 @@ def test_a_server_that_still_settles_hides_no_new_mount_with_the_same_number(tmp
     assert liveness_sockets(point) == set()
 
 
-def test_programs_that_use_a_directory_are_named(tmp_path: Path) -> None:
+def test_users_of_lists_processes_using_directory(tmp_path: Path) -> None:
     (tmp_path / "f").touch()
     assert list(users_of(str(tmp_path))) == []
     with subprocess.Popen(["sleep", "60"], cwd=tmp_path) as sleeping:
@@ -62,7 +64,7 @@ def test_programs_that_use_a_directory_are_named(tmp_path: Path) -> None:
         sleeping.kill()
 
 
-def test_a_brick_and_its_mount_lie_apart(tmp_path: Path) -> None:
+def test_mount_point_overlapping_brick_is_refused(tmp_path: Path) -> None:
     for name in ("above/brick/below", "above/beside"):
         (tmp_path / name).mkdir(parents=True)
     graph = Graph(Posix("p", directory=str(tmp_path / "above/brick")))
@@ -73,7 +75,7 @@ def test_a_brick_and_its_mount_lie_apart(tmp_path: Path) -> None:
         assert refused.value.errno == errno.EINVAL
 
 
-def test_unmount_names_the_next_step(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unmount_rejects_plain_directory_and_foreign_mount(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["unmount", str(tmp_path)]) == 1
     assert main(["unmount", "/proc"]) == 1
     assert capsys.readouterr().err == (

@@ -58,7 +58,7 @@ async def filled(mount):
 
 @pytest.mark.parametrize("plus", [False, True])
 @pytest.mark.parametrize("reopens", [False, True])
-async def test_every_offset_gives_the_same_remainder(plus, reopens):
+async def test_listing_resumes_correctly_from_every_offset(plus, reopens):
     async with fake_kernel(Distribute("spread", [Memory("a"), Memory("b")])) as mount:
         await filled(mount)
         handle = await opendir(mount)
@@ -113,7 +113,7 @@ async def test_offsets_survive_a_heal_that_reorders_the_entries(tmp_path):
         assert await remainder(mount, 0) != whole
 
 
-async def test_reader_that_removes_its_pages_skips_nothing_beside_another_reader():
+async def test_unlinking_reader_skips_no_entry_despite_second_reader():
     async with fake_kernel(Memory("brick")) as mount:
         volume, offset = await filled(mount), 0
         while entries := await page(mount, await opendir(mount), offset):
@@ -124,7 +124,7 @@ async def test_reader_that_removes_its_pages_skips_nothing_beside_another_reader
         assert await volume.listdir("/") == []
 
 
-async def test_later_reader_sees_a_new_entry_although_an_earlier_one_continues():
+async def test_new_listing_sees_new_entry_while_old_one_continues():
     async with fake_kernel(Memory("brick")) as mount:
         volume = await filled(mount)
         earlier = await remainder(mount, 0)

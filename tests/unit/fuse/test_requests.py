@@ -1,4 +1,4 @@
-"""What the kernel asks becomes fops, and their replies become its answers."""
+"""FUSE requests are translated to fops, and fop results to FUSE replies."""
 
 import errno
 import logging
@@ -42,7 +42,7 @@ def lock(file: int, owner: int, kind: int = 1) -> bytes:
 
 
 @pytest.mark.anyio
-async def test_the_greeting_takes_only_features_that_the_kernel_offers(mount: FakeKernel) -> None:
+async def test_init_enables_only_features_that_kernel_offers(mount: FakeKernel) -> None:
     answer = await mount.ask(Request.INIT, abi.INIT.pack(7, 31, 131072, abi.POSIX_LOCKS | abi.HANDLE_KILLPRIV))
     major, minor, ahead, features, *_ = abi.INIT_REPLY.unpack(answer)
     assert (major, minor, ahead) == (7, 31, 131072)
@@ -51,7 +51,7 @@ async def test_the_greeting_takes_only_features_that_the_kernel_offers(mount: Fa
 
 
 @pytest.mark.anyio
-async def test_a_file_is_made_written_found_and_read(mount: FakeKernel) -> None:
+async def test_created_file_supports_write_read_and_lookup(mount: FakeKernel) -> None:
     node, file = await mount.made("f")
     assert await mount.write(file, b"contents") == 8
     assert await mount.read(file, 100) == b"contents"
@@ -60,7 +60,7 @@ async def test_a_file_is_made_written_found_and_read(mount: FakeKernel) -> None:
 
 
 @pytest.mark.anyio
-async def test_each_write_says_whether_it_appends(mount: FakeKernel) -> None:
+async def test_append_flag_applies_per_write(mount: FakeKernel) -> None:
     _, file = await mount.made("f")
     await mount.write(file, b"one")
     await mount.write(file, b"two", 0, os.O_APPEND)
@@ -69,7 +69,7 @@ async def test_each_write_says_whether_it_appends(mount: FakeKernel) -> None:
 
 
 @pytest.mark.anyio
-async def test_a_file_without_a_name_is_reached_through_its_open_fd(mount: FakeKernel) -> None:
+async def test_unlinked_open_file_supports_getattr_and_reopen(mount: FakeKernel) -> None:
     node, file = await mount.made("f")
     await mount.write(file, b"contents")
     await mount.ask(Request.UNLINK, b"f\0")
@@ -81,22 +81,20 @@ async def test_a_file_without_a_name_is_reached_through_its_open_fd(mount: FakeK
 
 
 @pytest.mark.anyio
-async def test_a_file_is_still_found_when_the_directory_of_its_last_hard_link_is_forgotten(mount: FakeKernel) -> None:
+async def test_getattr_works_after_parent_of_hard_link_is_forgotten(mount: FakeKernel) -> None:
     node, file = await mount.made("f")
     await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
-    folder = abi.ENTRY.unpack(await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0"))[0]
-    await mount.ask(Request.LINK, abi.NODE.pack(node) + b"g\0", folder)
-    mount.send(Request.FORGET, abi.FORGET.pack(1), folder)
+    directory = abi.ENTRY.unpack(await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0"))[0]
+    await mount.ask(Request.LINK, abi.NODE.pack(node) + b"g\0", directory)
+    mount.send(Request.FORGET, abi.FORGET.pack(1), directory)
     found = abi.ATTRIBUTES.unpack(await mount.ask(Request.GETATTR, abi.GETATTR.pack(0, 0, 0), node))
     assert found[13] == 2
 
 
 @pytest.mark.anyio
 @real_asyncio
-async def test_the_log_says_once_that_the_copies_of_a_file_differ(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """The program that reads the file is told no more than that the disk has failed."""
+async def test_split_brain_is_logged_once_per_file(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """The process that reads the file only gets EIO."""
     for name in "ab":
         (tmp_path / name).mkdir()
         (tmp_path / name / "f").write_text(f"text of {name}")
@@ -111,12 +109,12 @@ async def test_the_log_says_once_that_the_copies_of_a_file_differ(
                 file, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPEN, abi.OPEN.pack(0, 0), node))
                 await mount.read(file, 100)
 
-    told = [record.getMessage() for record in caplog.records if record.name == "volgraph.mount"]
-    assert told == ["/f: the copies differ: volgraph heal --info SPEC"]
+    logged = [record.getMessage() for record in caplog.records if record.name == "volgraph.mount"]
+    assert logged == ["/f: the copies differ: volgraph heal --info SPEC"]
 
 
 @pytest.mark.anyio
-async def test_an_old_handle_is_refused(mount: FakeKernel) -> None:
+async def test_released_file_handle_fails_with_ebadf(mount: FakeKernel) -> None:
     node, file = await mount.made("f")
     await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
     _, other = await mount.made("g")
@@ -126,15 +124,15 @@ async def test_an_old_handle_is_refused(mount: FakeKernel) -> None:
 
 
 @pytest.mark.anyio
-async def test_a_listing_has_every_name_once_and_ends(mount: FakeKernel) -> None:
+async def test_readdir_lists_each_entry_once_at_any_buffer_size(mount: FakeKernel) -> None:
     for number in range(40):
         await mount.made(f"{number:02}")
     file, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPENDIR, abi.OPEN.pack(0, 0)))
     for kind, before in ((Request.READDIR, 0), (Request.READDIRPLUS, abi.ENTRY.size)):
-        for room in (200, 700, 4096, 100000):  # the smallest has little room beside `.` and `..`
+        for buffer_size in (200, 700, 4096, 100000):  # the smallest holds little more than `.` and `..`
             names, offset = list[str](), 0
-            while page := await mount.ask(kind, abi.IO.pack(file, offset, room + 2 * before, 0, 0, 0, 0)):
-                assert len(page) <= room + 2 * before
+            while page := await mount.ask(kind, abi.IO.pack(file, offset, buffer_size + 2 * before, 0, 0, 0, 0)):
+                assert len(page) <= buffer_size + 2 * before
                 while page:
                     number, offset, length, _ = abi.DIRENT.unpack_from(page, before)
                     start = before + abi.DIRENT.size
@@ -145,7 +143,7 @@ async def test_a_listing_has_every_name_once_and_ends(mount: FakeKernel) -> None
 
 
 @pytest.mark.anyio
-async def test_other_requests_do_not_wait_for_a_lock_and_it_can_be_interrupted(mount: FakeKernel) -> None:
+async def test_lock_wait_is_interruptible_and_blocks_no_other_request(mount: FakeKernel) -> None:
     node, file = await mount.made("f")
     await mount.ask(Request.SETLK, lock(file, 1), node)
     waiting = mount.send(Request.SETLKW, lock(file, 2), node)
@@ -160,7 +158,7 @@ async def test_other_requests_do_not_wait_for_a_lock_and_it_can_be_interrupted(m
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("top", [partial(Memory, "brick"), memory_mirror], ids=["brick", "mirror"])
-async def test_an_interrupted_program_keeps_the_locks_that_it_had(top: Callable[[], Translator]) -> None:
+async def test_interrupted_lock_upgrade_keeps_existing_lock(top: Callable[[], Translator]) -> None:
     read, write, unlock = 0, 1, 2
     async with fake_kernel(top()) as mount:
         node, file = await mount.made("f")
@@ -186,7 +184,7 @@ class SlowToUnlock(Translator):
 
 
 @pytest.mark.anyio
-async def test_a_lock_that_is_taken_right_after_an_interruption_stays() -> None:
+async def test_lock_taken_right_after_interrupt_stays_held() -> None:
     async with fake_kernel(SlowToUnlock("slow", [Memory("brick")])) as mount:
         node, file = await mount.made("f")
         await mount.ask(Request.SETLK, lock(file, 1), node)
@@ -203,7 +201,7 @@ async def test_a_lock_that_is_taken_right_after_an_interruption_stays() -> None:
 
 
 @pytest.mark.anyio
-async def test_what_a_mount_does_not_know(mount: FakeKernel) -> None:
+async def test_unknown_opcode_and_unknown_node_are_rejected(mount: FakeKernel) -> None:
     with pytest.raises(Refused, match="ENOSYS"):
         mount.numbers += 1
         mount.socket.send(abi.REQUEST.pack(abi.REQUEST.size, 39, mount.numbers, 1, 0, 0, 0, 0, 0))
@@ -212,32 +210,32 @@ async def test_what_a_mount_does_not_know(mount: FakeKernel) -> None:
         await mount.ask(Request.GETATTR, abi.GETATTR.pack(0, 0, 0), 12345)
 
 
-class Faulty(Translator):
-    """Fails as a translator with a bug, or as one without the fop."""
+class BuggyMkdir(Translator):
+    """Fails mkdir like a translator with a bug, or like one that lacks the fop."""
 
     async def mkdir(self, call, loc, mode, umask):
         raise OSError(errno.ENOSYS, "no such fop") if loc.name == b"unknown" else ZeroDivisionError
 
 
 @pytest.mark.anyio
-async def test_a_bug_in_a_translator_is_an_error_for_one_program(caplog: pytest.LogCaptureFixture) -> None:
-    async with fake_kernel(Faulty("faulty", [Memory("brick")])) as mount:
+async def test_translator_bug_fails_only_one_request(caplog: pytest.LogCaptureFixture) -> None:
+    async with fake_kernel(BuggyMkdir("faulty", [Memory("brick")])) as mount:
         with caplog.at_level(logging.ERROR), pytest.raises(Refused, match="EIO"):
             await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0")
         assert "MKDIR" in caplog.text
-        with pytest.raises(Refused, match="ENOTSUP"):  # the kernel would take ENOSYS for ever
+        with pytest.raises(Refused, match="ENOTSUP"):  # after ENOSYS the kernel would never send it again
             await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"unknown\0")
         await mount.made("f")
 
 
-class Late(Translator):
-    """Answers a write at once, and writes later, as a mirror does with a slow copy."""
+class DeferredWrites(Translator):
+    """Acknowledges a write immediately and performs it later, like a mirror with a slow replica."""
 
-    go_on: ReplyFuture[None]
+    resume: ReplyFuture[None]
 
     async def writev(self, call, fd, data, offset, flags=0):
         async def write(data: Buffer) -> None:
-            await self.go_on
+            await self.resume
             await self.child.writev(call, fd, data, offset, flags)
 
         self.tasks.start(write(data))
@@ -245,72 +243,72 @@ class Late(Translator):
 
 
 @pytest.mark.anyio
-async def test_a_slow_copy_still_gets_what_was_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    go_on = ReplyFuture[None]()
-    monkeypatch.setattr(Late, "go_on", go_on, raising=False)
-    async with fake_kernel(Late("late", [Memory("brick")])) as mount:
+async def test_buffer_of_deferred_write_is_not_overwritten(monkeypatch: pytest.MonkeyPatch) -> None:
+    resume = ReplyFuture[None]()
+    monkeypatch.setattr(DeferredWrites, "resume", resume, raising=False)
+    async with fake_kernel(DeferredWrites("late", [Memory("brick")])) as mount:
         _, file = await mount.made("f")
-        size = 100_000  # long enough to go down without a copy
+        size = 100_000  # large enough for the zero-copy path
         for number in range(20):
             await mount.write(file, bytes([number]) * size, number * size)
-        go_on.resolve(None)
+        resume.resolve(None)
         await anyio.sleep(0.05)
         for number in range(20):
             assert await mount.read(file, size, number * size) == bytes([number]) * size
 
 
-class Questions(Translator):
-    """Counts the fops that a new file mostly needs none of."""
+class FopCounter(Translator):
+    """Counts fgetxattr and flush, which a new file rarely needs."""
 
     def __attrs_post_init__(self):
         super().__attrs_post_init__()
-        self.asked = 0
+        self.count = 0
 
     async def fgetxattr(self, call, fd, name):
-        self.asked += 1
+        self.count += 1
         return await self.child.fgetxattr(call, fd, name)
 
     async def flush(self, call, fd):
-        self.asked += 1
+        self.count += 1
         return await self.child.flush(call, fd)
 
 
 @pytest.mark.anyio
-async def test_a_new_file_has_no_capabilities_until_someone_sets_them() -> None:
+async def test_capability_query_on_new_file_sends_no_fop() -> None:
     """The kernel asks before the first write of each file."""
-    async with fake_kernel(Questions("asked", [Memory("brick")])) as mount:
+    async with fake_kernel(FopCounter("asked", [Memory("brick")])) as mount:
         node, _ = await mount.made("f")
-        question = abi.GETXATTR.pack(100, 0) + b"security.capability\0"
+        query = abi.GETXATTR.pack(100, 0) + b"security.capability\0"
         with pytest.raises(Refused, match="ENODATA"):
-            await mount.ask(Request.GETXATTR, question, node)
-        assert mount.device.session.top.asked == 0
+            await mount.ask(Request.GETXATTR, query, node)
+        assert mount.device.session.top.count == 0
         value = bytes(20)
-        how = abi.SETXATTR.pack(len(value), 0) + b"security.capability\0" + value
-        await mount.ask(Request.SETXATTR, how, node)
-        assert await mount.ask(Request.GETXATTR, question, node) == value
+        body = abi.SETXATTR.pack(len(value), 0) + b"security.capability\0" + value
+        await mount.ask(Request.SETXATTR, body, node)
+        assert await mount.ask(Request.GETXATTR, query, node) == value
 
 
 @pytest.mark.anyio
-async def test_a_close_waits_for_the_volume_only_if_there_is_something_to_tell() -> None:
-    async with fake_kernel(Questions("asked", [Memory("brick")])) as mount:
+async def test_flush_is_forwarded_only_after_write_or_lock() -> None:
+    async with fake_kernel(FopCounter("asked", [Memory("brick")])) as mount:
 
-        async def asked_by_flush() -> int:
-            before = mount.device.session.top.asked
+        async def fops_per_flush() -> int:
+            before = mount.device.session.top.count
             await mount.ask(Request.FLUSH, abi.FLUSH.pack(file, 0, 0, 1), node)
-            return mount.device.session.top.asked - before
+            return mount.device.session.top.count - before
 
         node, file = await mount.made("f")
-        assert await asked_by_flush() == 0
+        assert await fops_per_flush() == 0
         await mount.write(file, b"text")
-        assert [await asked_by_flush(), await asked_by_flush()] == [1, 1]
+        assert [await fops_per_flush(), await fops_per_flush()] == [1, 1]
         await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
         file, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPEN, abi.OPEN.pack(os.O_RDWR, 0), node))
-        assert await asked_by_flush() == 0
+        assert await fops_per_flush() == 0
         await mount.ask(Request.SETLK, lock(file, 1), node)
-        assert await asked_by_flush() == 1
+        assert await fops_per_flush() == 1
 
 
-def test_a_buffer_is_used_again_once_no_fop_holds_it() -> None:
+def test_buffer_is_reused_once_released() -> None:
     buffers = Buffers(100)
     first = id(buffers.free())
     assert id(buffers.free()) == first
@@ -321,50 +319,50 @@ def test_a_buffer_is_used_again_once_no_fop_holds_it() -> None:
 
 
 @pytest.mark.anyio
-async def test_the_directory_itself_stays_while_no_copy_can_be_reached() -> None:
+async def test_root_getattr_succeeds_while_volume_is_down() -> None:
     async with fake_kernel(Switch("switch", [Memory("brick")])) as mount:
         switch = mount.device.session.top
         assert isinstance(switch, Switch)
-        asked = abi.GETATTR.pack(0, 0, 0)
-        before = await mount.ask(Request.GETATTR, asked)
+        request = abi.GETATTR.pack(0, 0, 0)
+        before = await mount.ask(Request.GETATTR, request)
         switch.turn(False)
-        assert await mount.ask(Request.GETATTR, asked) == before
+        assert await mount.ask(Request.GETATTR, request) == before
         with pytest.raises(Refused, match="ENOTCONN"):
             await mount.ask(Request.LOOKUP, b"f\0")
 
 
 @pytest.mark.anyio
-async def test_a_file_whose_disk_is_away_is_moved_but_replaces_nothing() -> None:
-    """As `mv` of coreutils asks for it."""
+async def test_noreplace_rename_works_while_data_brick_is_offline() -> None:
+    """Coreutils' `mv` uses RENAME_NOREPLACE."""
     disk = Gate("a", (Memory("brick"),))
     async with fake_kernel(Unify("pool", [disk, Memory("b")], namespace=Memory("names"), scheduler="rr")) as mount:
         for name in ("1", "2"):  # one on each disk
             node, file = await mount.made(name)
             await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
         disk.turn(False)
-        how = abi.RENAME2.pack(abi.ROOT, abi.RENAME_NOREPLACE, 0)
+        body = abi.RENAME2.pack(abi.ROOT, abi.RENAME_NOREPLACE, 0)
         for old, new in ((b"1", b"2"), (b"2", b"1")):
             with pytest.raises(Refused, match="EEXIST"):
-                await mount.ask(Request.RENAME2, how + old + b"\0" + new + b"\0")
+                await mount.ask(Request.RENAME2, body + old + b"\0" + new + b"\0")
         for name in (b"1", b"2"):
-            await mount.ask(Request.RENAME2, how + name + b"\0new" + name + b"\0")
+            await mount.ask(Request.RENAME2, body + name + b"\0new" + name + b"\0")
             await mount.ask(Request.LOOKUP, b"new" + name + b"\0")
 
 
 @pytest.mark.anyio
-async def test_a_file_is_moved_to_a_folder_that_is_whole_only_on_a_copy_without_the_file() -> None:
-    """The disks were full in turn. No copy can link the file, but a rename heals the two folders first."""
-    copies = [Switch(name, (Memory(f"disk-{name}"),)) for name in "ab"]
-    async with fake_kernel(Afr("mirror", copies, self_heal_daemon=False)) as mount:
+async def test_noreplace_rename_works_between_directories_stale_on_different_replicas() -> None:
+    """The bricks were full in turn. No replica can link the file, but a rename heals both directories first."""
+    replicas = [Switch(name, (Memory(f"disk-{name}"),)) for name in "ab"]
+    async with fake_kernel(Afr("mirror", replicas, self_heal_daemon=False)) as mount:
 
-        async def folder(name: bytes, above: int = abi.ROOT) -> int:
-            return abi.ENTRY.unpack(await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + name, above))[0]
+        async def directory(name: bytes, parent: int = abi.ROOT) -> int:
+            return abi.ENTRY.unpack(await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + name, parent))[0]
 
-        one, two = await folder(b"one\0"), await folder(b"two\0")
-        for copy, above in zip(copies, (two, one), strict=True):
-            copy.refuse = lambda fop, _: OSError(errno.ENOSPC, "full") if fop in ("create", "mknod") else None
-            await mount.ask(Request.CREATE, abi.CREATE.pack(os.O_RDWR, 0o100644, 0, 0) + b"f\0", above)
-            copy.refuse = lambda *_: None
+        one, two = await directory(b"one\0"), await directory(b"two\0")
+        for replica, parent in zip(replicas, (two, one), strict=True):
+            replica.refuse = lambda fop, _: OSError(errno.ENOSPC, "full") if fop in ("create", "mknod") else None
+            await mount.ask(Request.CREATE, abi.CREATE.pack(os.O_RDWR, 0o100644, 0, 0) + b"f\0", parent)
+            replica.refuse = lambda *_: None
 
         await mount.ask(Request.RENAME2, abi.RENAME2.pack(two, abi.RENAME_NOREPLACE, 0) + b"f\0moved\0", one)
 
@@ -373,7 +371,7 @@ async def test_a_file_is_moved_to_a_folder_that_is_whole_only_on_a_copy_without_
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(("meanwhile", "left"), [("rename", {"/theirs"}), ("unlink", {"/ours"})])
-async def test_a_file_that_another_client_takes_during_a_move_keeps_one_name(meanwhile, left):
+async def test_noreplace_rename_racing_other_client_leaves_one_entry(meanwhile, left):
     class Overtaken(Translator):
         async def link(self, call, old, new):
             made = await self.child.link(call, old, new)
@@ -384,7 +382,7 @@ async def test_a_file_that_another_client_takes_during_a_move_keeps_one_name(mea
     brick = Memory("brick")
     async with fake_kernel(Overtaken("overtaken", [brick])) as mount:
         await mount.made("job")
-        how = abi.RENAME2.pack(abi.ROOT, abi.RENAME_NOREPLACE, 0)
+        body = abi.RENAME2.pack(abi.ROOT, abi.RENAME_NOREPLACE, 0)
         with pytest.raises(Refused, match="ENOENT"):
-            await mount.ask(Request.RENAME2, how + b"job\0ours\0")
+            await mount.ask(Request.RENAME2, body + b"job\0ours\0")
         assert brick.image().keys() - {"/"} == left

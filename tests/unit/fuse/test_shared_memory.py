@@ -1,4 +1,4 @@
-"""Two mounts never map one file into memory at the same time, if it is one through which programs share memory."""
+"""Two mounts never map the same shared-memory file at the same time."""
 
 import os
 from collections.abc import AsyncIterator
@@ -28,7 +28,7 @@ async def mounts() -> AsyncIterator[tuple[FakeKernel, FakeKernel]]:
 
 
 async def opened(mount: FakeKernel, name: str, how: int) -> tuple[int, int, int]:
-    """The node, the file, and what the kernel is told of it."""
+    """Open `name`, and return its node, file handle and FUSE open flags."""
     node = abi.ENTRY.unpack(await mount.ask(Request.LOOKUP, name.encode() + b"\0"))[0]
     file, flags, _ = abi.OPENED.unpack(await mount.ask(Request.OPEN, abi.OPEN.pack(how, 0), node))
     return node, file, flags
@@ -40,10 +40,12 @@ async def close(mount: FakeKernel, node: int, file: int) -> None:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("name", NAMES)
-async def test_one_mount_at_a_time_opens_it_for_writing(mounts: tuple[FakeKernel, FakeKernel], name: str) -> None:
+async def test_shared_memory_file_is_writable_on_one_mount_only(
+    mounts: tuple[FakeKernel, FakeKernel], name: str
+) -> None:
     one, two = mounts
     node, first = await one.made(name)
-    _, second, flags = await opened(one, name, os.O_RDWR)  # programs on one mount share memory
+    _, second, flags = await opened(one, name, os.O_RDWR)  # processes on one mount share memory
     assert not flags & abi.DIRECT_IO
     for file in (first, second):
         with pytest.raises(Refused, match="EBUSY"):
@@ -57,7 +59,9 @@ async def test_one_mount_at_a_time_opens_it_for_writing(mounts: tuple[FakeKernel
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("name", NAMES)
-async def test_a_mount_that_only_reads_it_cannot_map_it(mounts: tuple[FakeKernel, FakeKernel], name: str) -> None:
+async def test_second_mount_reads_shared_memory_file_with_direct_io(
+    mounts: tuple[FakeKernel, FakeKernel], name: str
+) -> None:
     one, two = mounts
     _, file = await one.made(name)
     await one.write(file, b"shared")
@@ -68,14 +72,14 @@ async def test_a_mount_that_only_reads_it_cannot_map_it(mounts: tuple[FakeKernel
 
 
 @pytest.mark.anyio
-async def test_other_files_are_open_on_all_mounts(mounts: tuple[FakeKernel, FakeKernel]) -> None:
+async def test_ordinary_file_is_writable_on_several_mounts(mounts: tuple[FakeKernel, FakeKernel]) -> None:
     one, two = mounts
     await one.made("q.db")
     assert not (await opened(two, "q.db", os.O_RDWR))[2] & abi.DIRECT_IO
 
 
 @pytest.mark.anyio
-async def test_a_refused_create_leaves_no_node(mounts: tuple[FakeKernel, FakeKernel]) -> None:
+async def test_refused_create_leaves_no_node(mounts: tuple[FakeKernel, FakeKernel]) -> None:
     one, two = mounts
     await one.made("q.db-shm")
     with pytest.raises(Refused, match="EBUSY"):

@@ -1,4 +1,4 @@
-"""The classes of `lazy_attrs` are those that attrs makes, but their methods are made on first use."""
+"""`lazy_attrs` classes behave like those of attrs, but generate their methods on first use."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class Fixed:
 
 
 @define(eq=False)
-class Known:
+class ByIdentity:
     x: int = 0
 
 
@@ -80,7 +80,7 @@ def fresh():
     return Fresh
 
 
-def test_arguments_printing_and_comparing_are_those_of_attrs():
+def test_init_repr_and_eq_match_attrs():
     made, wanted = Point(1, hidden=7), PointOfAttrs(1, hidden=7)
 
     assert repr(made) == repr(wanted).replace("PointOfAttrs", "Point") == "Point(x=1, y=2, _hidden=7)"
@@ -97,8 +97,8 @@ def test_arguments_printing_and_comparing_are_those_of_attrs():
 
 
 @pytest.mark.parametrize("first", ["repr", "==", "copy", "pickle", "fields", "match", "signature", "subclass"])
-def test_whatever_is_used_first_works(first, fresh):
-    """Those that need an object get one that no `__init__` was called for, as unpickling makes it."""
+def test_any_operation_can_be_first_use_of_class(first, fresh):
+    """The instance is created without `__init__`, as unpickling does."""
     raw = object.__new__(fresh)
     raw.x, raw.y = 1, 2
 
@@ -124,14 +124,14 @@ def test_whatever_is_used_first_works(first, fresh):
         case "subclass":
 
             @attrs.define
-            class Below(fresh):
+            class Subclass(fresh):
                 z: int = 3
 
-            assert (Below(1).x, Below(1).z) == (1, 3)
+            assert (Subclass(1).x, Subclass(1).z) == (1, 3)
     assert fresh(4) == fresh(4, 2)
 
 
-def test_attrs_writes_no_method_before_it_is_needed(fresh, monkeypatch):
+def test_methods_are_generated_on_first_use(fresh, monkeypatch):
     made = []
     real = attrs.define
     monkeypatch.setattr(_attrs.attrs, "define", lambda cls, **how: made.append(how) or real(cls, **how))
@@ -171,26 +171,26 @@ def outcome(cls, args, named):
 @pytest.mark.parametrize("args", [(), (1,), (1, 3), (1, 3, [4]), (1, 3, [4], "surplus")])
 @pytest.mark.parametrize("named", [{}, {"x": 5}, {"y": 6}, {"_y": 6}, {"only": "z"}, {"count": 7}, {"instance": 1}])
 @pytest.mark.parametrize("kind", ["define", "frozen"])
-def test_a_first_object_is_made_or_refused_as_attrs_does_it(kind, args, named):
+def test_first_instantiation_handles_arguments_like_attrs(kind, args, named):
     ours, theirs = mixed(getattr(_attrs, kind), field), mixed(getattr(attrs, kind), attrs.field)
 
     assert outcome(ours, args, named) == outcome(theirs, args, named)
 
 
-def test_first_objects_share_nothing_that_a_factory_makes():
+def test_first_instances_do_not_share_factory_defaults():
     cls = mixed(define, field)
 
     assert cls(1).seen is not cls(1).seen
 
 
-def test_a_first_object_of_a_frozen_class_cannot_change():
+def test_first_instance_of_frozen_class_is_immutable():
     with pytest.raises(attrs.exceptions.FrozenInstanceError):
         mixed(frozen, field)(1).x = 2
     with pytest.raises(attrs.exceptions.FrozenInstanceError):
         del mixed(frozen, field)(1).x
 
 
-def test_fields_that_ask_for_more_are_left_to_attrs():
+def test_converters_and_attrs_factories_are_supported():
     @define
     class Converted:
         x: int = field(converter=int)
@@ -221,15 +221,15 @@ def test_attrs_accepts_every_class_of_volgraph():
     assert len([attrs.fields(each) for each in classes if "__attrs_attrs__" in vars(each)]) > 300
 
 
-def test_methods_find_the_class_above():
+def test_super_and_inheritance_work_in_lazy_classes():
     assert Point(1).greet() == Wide(1).greet() == "hello from 1"
     assert Point(1).greeting == "hello"
     assert repr(Wide(1, z=4)) == "Wide(x=1, y=2, _hidden=3, z=4)"
     assert Wide.plane == "flat"
 
 
-def test_an_object_has_the_fields_and_nothing_else():
-    made = Known()
+def test_instances_are_slotted_and_support_weakrefs():
+    made = ByIdentity()
 
     with pytest.raises(AttributeError):
         made.other = 1
@@ -237,7 +237,7 @@ def test_an_object_has_the_fields_and_nothing_else():
     assert weakref.ref(made)() is made
 
 
-def test_frozen_objects_can_be_keys_and_cannot_change():
+def test_frozen_instances_are_hashable_and_immutable():
     made = Fixed(1)
 
     assert {made: "found"}[Fixed(1)] == "found"
@@ -249,10 +249,10 @@ def test_frozen_objects_can_be_keys_and_cannot_change():
 
 
 def test_without_eq_an_object_equals_only_itself():
-    made = Known()
+    made = ByIdentity()
 
-    assert made != Known()
-    assert {made, Known(), made} != {made}
+    assert made != ByIdentity()
+    assert {made, ByIdentity(), made} != {made}
     assert len({made, made}) == 1
 
 
@@ -261,13 +261,13 @@ def test_without_eq_an_object_equals_only_itself():
     [Loc(name=b"a"), Stat(st_size=3), Iatt(Loc().gfid, Stat()), Written(3), Entry(b"a", 1), NewAttributes(mode=1)],
     ids=lambda value: type(value).__name__,
 )
-def test_exported_values_are_copied_pickled_and_taken_apart(value):
+def test_public_values_support_copy_pickle_and_asdict(value):
     assert pickle.loads(pickle.dumps(value)) == copy.copy(value) == attrs.evolve(value) == value
     assert type(value)(**attrs.asdict(value, recurse=False)) == value
     assert [pickle.loads(pickle.dumps(value, protocol)) for protocol in range(6)] == [value] * 6
 
 
-def test_exported_callers_and_fds_are_told_apart_by_identity():
+def test_call_and_fd_compare_by_identity():
     assert Call() != Call()
     assert Fd() != Fd()
     assert attrs.evolve(Call(uid=7), gid=8).uid == 7

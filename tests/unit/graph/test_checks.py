@@ -1,4 +1,4 @@
-"""Nodes are checked by the same rules, whether a spec or a program made them."""
+"""The same capability checks apply to graphs built from a spec and in Python."""
 
 from typing import ClassVar
 
@@ -26,14 +26,14 @@ class Replicator(Translator):
     needs: ClassVar = frozenset((Capability.LOCKS, Capability.XATTRS))
 
 
-def test_a_node_can_do_what_all_nodes_below_it_can_less_what_it_loses():
+def test_node_inherits_capabilities_except_those_it_loses():
     store = Store("a")
     layer = Layer("b", (store,))
 
     assert all_capabilities([store, layer]) == {store: Store.leaf_capabilities, layer: {Capability.XATTRS}}
 
 
-def test_a_child_that_lacks_what_its_parent_needs_is_refused_with_the_same_words():
+def test_missing_capability_error_is_same_for_spec_and_python():
     types = {"store": Store, "layer": Layer, "replicator": Replicator}
     spec = build([("a", "store", {}, []), ("b", "layer", {}, ["a"]), ("c", "replicator", {}, ["b"])])
     with pytest.raises(SpecError) as of_spec:
@@ -46,5 +46,5 @@ def test_a_child_that_lacks_what_its_parent_needs_is_refused_with_the_same_words
     assert [problem] == of_program.value.problems
 
 
-def test_a_child_that_has_what_its_parent_needs_is_accepted():
+def test_child_with_required_capabilities_is_accepted():
     check(Graph(Replicator("c", (Store("a"),))))

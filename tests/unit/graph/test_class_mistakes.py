@@ -1,4 +1,4 @@
-"""Mistakes in the class of a translator are told when it is made or first used, with what to write instead."""
+"""Mistakes in a translator class are reported with a hint when it is defined or first used."""
 
 import attrs
 import pytest
@@ -13,14 +13,14 @@ SPEC = "volume a\n  type storage/memory\nend-volume\nvolume b\n  type my/own\n  
 
 
 @pytest.mark.parametrize("name", ["state", "children", "name", "stat", "notify", "children_allowed", "graph"])
-def test_a_field_that_hides_a_part_of_every_translator_is_refused_when_the_class_is_made(name):
+def test_field_shadowing_translator_member_is_rejected(name):
     body = {"__annotations__": {name: "int"}, name: option(integer(), default=0)}
 
     with pytest.raises(TypeError, match=f"^Mine: the field {name} hides Translator.{name}: rename the field"):
         attrs.define(eq=False)(type("Mine", (Translator,), body))
 
 
-def test_the_option_may_still_have_that_name_in_a_spec():
+def test_option_key_may_equal_translator_member_name():
     @attrs.define(eq=False)
     class Mine(Translator):
         wanted_state: str = option(text, default="", key="state")
@@ -29,7 +29,7 @@ def test_the_option_may_still_have_that_name_in_a_spec():
     assert link(spec, types={"my/own": Mine}).find(Mine)[0].wanted_state == "up"
 
 
-def test_a_class_may_say_again_what_all_translators_declare_of_themselves():
+def test_subclass_may_override_class_level_declarations():
     @attrs.define(eq=False)
     class Mine(Translator):
         children_allowed = (2, None)
@@ -40,19 +40,19 @@ def test_a_class_may_say_again_what_all_translators_declare_of_themselves():
 
 
 @pytest.mark.parametrize("field", [option(integer(), default=0), attrs.field(init=False, factory=list)])
-def test_fields_without_attrs_are_refused_with_what_to_write(field):
+def test_fields_without_attrs_decorator_are_rejected_with_hint(field):
     class Mine(Translator):
         seen: object = field
 
-    said = r"Mine has fields \(seen\): write @attrs.define\(eq=False\) above the class"
-    with pytest.raises(TypeError, match=said):
+    message = r"Mine has fields \(seen\): write @attrs.define\(eq=False\) above the class"
+    with pytest.raises(TypeError, match=message):
         Mine("mine", [Memory("a")])
-    with pytest.raises(SpecError, match=said) as caught:
+    with pytest.raises(SpecError, match=message) as caught:
         link(parse(SPEC), types={"my/own": Mine})
     assert caught.value.problems[0].position == (5, 8)
 
 
-def test_a_class_without_attrs_prepares_its_state_all_the_same():
+def test_post_init_runs_without_attrs_decorator():
     class Mine(Translator):
         def __attrs_post_init__(self):
             self.seen = [self.name]
@@ -60,12 +60,12 @@ def test_a_class_without_attrs_prepares_its_state_all_the_same():
     assert Mine("mine", [Memory("a")]).seen == ["mine"]
 
 
-def test_a_child_that_stands_in_no_list_is_refused_with_what_to_write():
+def test_child_outside_list_is_rejected_with_hint():
     with pytest.raises(TypeError, match=r"write \[child\]"):
         Translator("mine", Memory("a"))
 
 
 @pytest.mark.parametrize("reply", [ReadyReply(b""), ReplyFuture()])
-def test_a_reply_that_is_not_awaited_says_what_to_write(reply):
+def test_using_unawaited_reply_suggests_await(reply):
     with pytest.raises(AttributeError, match="no 'with_data' before the reply is awaited: write `await`"):
         reply.with_data(b"")

@@ -46,7 +46,7 @@ async def test_sizes_are_limited_and_an_oversized_item_runs_alone():
     assert job.peaks[:5] == [[4], [4, 5], [6], [30], [0]]
 
 
-async def test_item_is_taken_only_when_the_window_is_not_full():
+async def test_item_is_taken_only_when_window_is_not_full():
     job = Job()
     await run_concurrently(job, (1 + len(job.finished) + number / 10 for number in range(3)), 2)
     assert job.started == [1, 1.1, 2.2]

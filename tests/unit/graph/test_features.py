@@ -41,16 +41,16 @@ def overriding(base, *names):
     return type("Own", (base,), dict.fromkeys(names, lambda *args: None))
 
 
-def test_every_field_is_a_fast_path_or_a_fact():
+def test_every_feature_is_maskable_or_descriptive():
     assert set(Features._fields) == {*MASKED_BY, *FACTS}
     assert {fop for fops in MASKED_BY.values() for fop in fops} <= FOPS.keys()
 
 
-def test_a_wrapper_without_fops_has_the_features_of_its_child():
+def test_wrapper_without_fops_has_features_of_its_child():
     assert features_of(Translator("top", [Translator("middle", [Leaf("leaf")])])) == ALL
 
 
-def test_a_cluster_inherits_nothing():
+def test_cluster_inherits_no_features():
     assert features_of(Translator("top", [Leaf("a"), Leaf("b")])) == NO_FEATURES
 
 
@@ -65,13 +65,13 @@ def test_a_cluster_inherits_nothing():
         ("wrap_fops", MASKED_BY.keys()),
     ],
 )
-def test_wrappers_and_subclasses_lose_what_would_bypass_their_fops(fop, lost):
+def test_overriding_fop_masks_fast_paths_that_bypass_it(fop, lost):
     for node in (overriding(Translator, fop)("wrapper", [Leaf("leaf")]), overriding(Leaf, fop)("subclass")):
         assert offered(node) == MASKED_BY.keys() - lost
         assert features_of(node).only() == Features(**FACTS)
 
 
-def test_a_mixin_after_the_class_that_declares_features_masks_them():
+def test_mixin_after_class_that_declares_features_masks_them():
     class OptsIn(Translator):
         def features(self, inherited):
             return inherited
@@ -101,13 +101,13 @@ class OptedIn(Counting):
     features = Translator.features
 
 
-def test_a_subclass_does_not_inherit_the_opt_in_for_its_own_fops():
+def test_subclass_overriding_fop_does_not_inherit_opt_in():
     assert offered(OptedIn("node", [Leaf("leaf")])) == MASKED_BY.keys()
     assert "resolve" not in offered(overriding(OptedIn, "lookup")("node", [Leaf("leaf")]))
 
 
 @pytest.mark.parametrize(("cls", "lookups"), [(Counting, 2), (OptedIn, 0)])
-async def test_one_line_lets_a_stat_bypass_a_wrapper(cls, lookups, tmp_path):
+async def test_opt_in_lets_stat_bypass_wrapper(cls, lookups, tmp_path):
     top = cls("top", [Posix("brick", directory=str(tmp_path))])
     async with volgraph.open(top) as vol:
         await vol.mkdir("/d")
@@ -121,14 +121,14 @@ async def test_one_line_lets_a_stat_bypass_a_wrapper(cls, lookups, tmp_path):
 @pytest.mark.parametrize(
     ("value", "disabled"), [("", set()), ("all", MASKED_BY.keys()), ("resolve, compound", {"resolve", "compound"})]
 )
-def test_the_environment_disables_features_on_every_node(value, disabled, monkeypatch):
+def test_environment_disables_features_on_every_node(value, disabled, monkeypatch):
     monkeypatch.setenv(DISABLE_FEATURES, value)
     for node in Graph(OptedIn("top", [Leaf("leaf")])).nodes:
         assert offered(node) == MASKED_BY.keys() - disabled
         assert features_of(node).max_write == 5
 
 
-def test_an_unknown_feature_is_rejected(monkeypatch):
+def test_unknown_feature_is_rejected(monkeypatch):
     monkeypatch.setenv(DISABLE_FEATURES, "resolve,max_write")
     with pytest.raises(OSError, match="max_write") as caught:
         Graph(Memory("brick"))
@@ -136,7 +136,7 @@ def test_an_unknown_feature_is_rejected(monkeypatch):
 
 
 @pytest.mark.parametrize(("disabled", "found"), [("", NO_OBJECT), ("resolve", None)])
-async def test_a_graph_has_its_own_switch(disabled, found, tmp_path):
+async def test_open_options_disable_features_per_graph(disabled, found, tmp_path):
     mirror = Afr("mirror", [Posix("brick", directory=str(tmp_path))])
     async with Graph(mirror, options=OpenOptions(disabled_features=fast_paths(disabled))) as graph:
         await graph.up(10)

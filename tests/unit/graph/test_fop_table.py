@@ -27,7 +27,7 @@ def test_every_modern_fop_is_in_the_table() -> None:
 
 
 @pytest.mark.parametrize("name", FOPS)
-def test_each_fop_takes_the_call_first_and_names_its_types(name: str) -> None:
+def test_every_fop_takes_call_first_and_is_annotated(name: str) -> None:
     signature = inspect.signature(getattr(Translator, name))
     parameters = list(signature.parameters.values())
 
@@ -38,7 +38,7 @@ def test_each_fop_takes_the_call_first_and_names_its_types(name: str) -> None:
 
 @pytest.mark.parametrize("cls", [Afr, Memory, Posix, Unify])
 @pytest.mark.parametrize("name", FOPS)
-def test_an_override_takes_the_same_arguments(cls: type[Translator], name: str) -> None:
+def test_fop_overrides_keep_base_signature(cls: type[Translator], name: str) -> None:
     base = list(inspect.signature(getattr(Translator, name)).parameters.values())
     own = list(inspect.signature(getattr(cls, name)).parameters.values())
 
@@ -53,5 +53,5 @@ def test_afr_overrides_every_fop_that_changes_something() -> None:
     assert left_alone == {"copy_file_range"}
 
 
-def test_the_wire_knows_every_fop_but_those_it_has_no_procedure_for() -> None:
+def test_every_fop_except_getspec_has_wire_procedure() -> None:
     assert set(FOPS) - {row.fop for row in procedures.ROWS} == {"getspec"}

@@ -9,7 +9,7 @@ def gfid(number: int) -> Gfid:
     return Gfid(number.to_bytes(16, "big"))
 
 
-def test_the_least_recently_used_goes_first() -> None:
+def test_least_recently_used_context_is_evicted_first() -> None:
     inodes: Inodes[list[int]] = Inodes(list, limit=3)
     for number in range(3):
         inodes[gfid(number)].append(number)
@@ -21,7 +21,7 @@ def test_the_least_recently_used_goes_first() -> None:
     assert len(inodes) == 3
 
 
-def test_a_pinned_context_outlives_any_number_of_others() -> None:
+def test_pinned_context_is_never_evicted() -> None:
     inodes: Inodes[list[int]] = Inodes(list, limit=2)
     with inodes.pinned(gfid(0)) as context:
         context.append(1)
@@ -34,7 +34,7 @@ def test_a_pinned_context_outlives_any_number_of_others() -> None:
     assert inodes.known(gfid(0)) is None
 
 
-def test_contexts_in_use_may_exceed_the_limit_rather_than_be_lost() -> None:
+def test_pinned_contexts_may_exceed_limit() -> None:
     inodes: Inodes[list[int]] = Inodes(list, limit=2)
     for number in range(5):
         inodes.pin(gfid(number)).append(number)

@@ -1,4 +1,4 @@
-"""Who wants to hear of changes does, and other volumes pay nothing."""
+"""Subscribers are notified of changes. A volume without subscribers has no overhead."""
 
 import os
 
@@ -17,36 +17,36 @@ def bricks(names: str) -> list[Translator]:
 
 
 @pytest.mark.anyio
-async def test_each_change_is_told_with_its_client() -> None:
+async def test_change_event_identifies_originating_client() -> None:
     async with Graph(Afr("mirror", bricks("ab"))) as graph:
-        top, heard = graph.top, list[ObjectsChanged]()
+        top, events = graph.top, list[ObjectsChanged]()
         plain = top.mkdir
-        subscribe_changes(top, heard.append)
+        subscribe_changes(top, events.append)
         gfid = graph.seams.new_gfid()
         await top.mkdir(Call(client="one", xdata={"gfid-req": gfid}), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0)
-        assert [(event.objects, event.client) for event in heard] == [(((ROOT_GFID, b"d"),), "one")]
+        assert [(event.objects, event.client) for event in events] == [(((ROOT_GFID, b"d"),), "one")]
         await top.stat(Call(), Loc(gfid))
-        assert len(heard) == 1
-        unsubscribe_changes(top, heard.append)
-        subscribe_changes(top, heard.append, "one")
+        assert len(events) == 1
+        unsubscribe_changes(top, events.append)
+        subscribe_changes(top, events.append, "one")
         for client in ("one", "other"):
             await top.setattr(Call(client=client), Loc(gfid), NewAttributes(mode=0o700))
-        assert [event.client for event in heard] == ["one", "other"]  # the first one is from before
+        assert [event.client for event in events] == ["one", "other"]  # the first one is from before
         with pytest.raises(FileExistsError):
             await top.mkdir(Call(xdata={"gfid-req": gfid}), Loc(parent=ROOT_GFID, name=b"d"), 0o755, 0)
-        unsubscribe_changes(top, heard.append)
+        unsubscribe_changes(top, events.append)
         assert top.mkdir == plain
 
 
 @pytest.mark.anyio
-async def test_a_new_file_is_told_by_its_name_alone() -> None:
-    """An object without a gfid would stand for all objects: each other machine would ask anew for all that it knows."""
+async def test_create_event_names_only_directory_entry() -> None:
+    """A null gfid would mean all objects, and every other client would drop its whole cache."""
     async with Graph(Memory("brick")) as graph:
-        heard: list[ObjectsChanged] = []
-        subscribe_changes(graph.top, heard.append)
+        events: list[ObjectsChanged] = []
+        subscribe_changes(graph.top, events.append)
         call = Call(xdata={"gfid-req": graph.seams.new_gfid()})
         await graph.top.create(call, Loc(parent=ROOT_GFID, name=b"f"), os.O_RDWR, 0o644, 0, Fd())
-        assert [event.objects for event in heard] == [((ROOT_GFID, b"f"),)]
+        assert [event.objects for event in events] == [((ROOT_GFID, b"f"),)]
 
 
 @pytest.mark.anyio
@@ -59,23 +59,23 @@ async def test_a_new_file_is_told_by_its_name_alone() -> None:
     ],
     ids=["afr", "unify", "read-only"],
 )
-async def test_what_a_node_below_tells_reaches_the_top(top: object) -> None:
+async def test_change_event_propagates_to_top(top: object) -> None:
     async with Graph(top()) as graph:  # type: ignore[operator]
-        heard: list[ObjectsChanged] = []
-        subscribe_changes(graph.top, heard.append)
+        events: list[ObjectsChanged] = []
+        subscribe_changes(graph.top, events.append)
         below = graph.node("a")
         below.rise(ObjectsChanged(below, ((ROOT_GFID, b"f"),)))
-        assert [event.objects for event in heard] == [((ROOT_GFID, b"f"),)]
+        assert [event.objects for event in events] == [((ROOT_GFID, b"f"),)]
 
 
 @pytest.mark.anyio
-async def test_of_all_xattrops_those_are_told_by_which_a_copy_is_said_to_have_missed_a_change() -> None:
+async def test_xattrop_emits_event_only_when_recording_missed_change() -> None:
     async with Graph(brick := Memory("brick")):
-        heard: list[ObjectsChanged] = []
-        subscribe_changes(brick, heard.append)
+        events: list[ObjectsChanged] = []
+        subscribe_changes(brick, events.append)
         values = {"trusted.afr.b": bytes(11) + b"\1"}
         await brick.xattrop(Call(), ROOT_LOC, XattropKind.ADD_ARRAY, values)
-        assert not heard
+        assert not events
         blaming = Call().with_xdata({MISSED_KEY: pack([MissedChange(b"f", replica_tag("trusted.afr.b"), NOTHING)])})
         await brick.xattrop(blaming, ROOT_LOC, XattropKind.ADD_ARRAY, values)
-        assert [event.objects for event in heard] == [((ROOT_LOC.gfid, b""),)]
+        assert [event.objects for event in events] == [((ROOT_LOC.gfid, b""),)]

@@ -1,4 +1,4 @@
-"""A peer that vanishes is noticed: every connection, either side, either loop, asks TCP to look after it."""
+"""Both ends of a connection enable TCP keepalive, on both event loops, to detect a peer that vanishes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from volgraph.graph.net.sockopts import keep_alive
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 
 
-class Deaf:
+class NullReceiver:
     def received(self, data: Any) -> None: ...
 
     def drained(self) -> None: ...
@@ -23,20 +23,20 @@ class Deaf:
     def lost(self, error: OSError | None) -> None: ...
 
 
-async def test_both_ends_of_a_connection_are_kept_alive(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_both_ends_enable_keepalive(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[Any] = []
     for module in ("asyncio", "trio"):
         monkeypatch.setattr(f"volgraph.graph.net.{module}.keep_alive", seen.append)
     accepted: list[Any] = []
     taken = anyio.Event()
 
-    def accept(connection: Any) -> Deaf:
+    def accept(connection: Any) -> NullReceiver:
         accepted.append(connection)
         taken.set()
-        return Deaf()
+        return NullReceiver()
 
     listener = await Sockets().listen("127.0.0.1", 0, accept)
-    connection = await Sockets().connect("127.0.0.1", listener.port, Deaf())
+    connection = await Sockets().connect("127.0.0.1", listener.port, NullReceiver())
 
     with anyio.fail_after(HANG_SECONDS):
         await taken.wait()
@@ -47,7 +47,7 @@ async def test_both_ends_of_a_connection_are_kept_alive(monkeypatch: pytest.Monk
     assert len(seen) == 2
 
 
-def test_the_options_are_set_and_a_dead_socket_is_no_error() -> None:
+def test_keep_alive_sets_options_and_tolerates_closed_socket() -> None:
 
     with socket.socket() as one:
         keep_alive(one)

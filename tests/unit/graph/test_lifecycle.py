@@ -1,4 +1,4 @@
-"""A graph starts children first, stops in reverse, and knows who is up."""
+"""A graph starts children first, stops in reverse order, and tracks which nodes are up."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def test_children_start_first_and_stop_last() -> None:
     assert log == ["start a", "start b", "stop b", "stop a"]
 
 
-async def test_a_failed_start_stops_what_was_started() -> None:
+async def test_failed_start_stops_what_was_started() -> None:
     log: list[str] = []
     top = Both("top", (Leaf("a", log=log), Leaf("b", log=log, says="fail")))
     with pytest.raises(OSError):
@@ -46,31 +46,31 @@ async def test_a_failed_start_stops_what_was_started() -> None:
 
 
 @attrs.define(eq=False)
-class Told(Translator):
-    """Notes the events that its parents send down."""
+class EventRecorder(Translator):
+    """Records the events that its parents send down."""
 
-    told: list[str] = attrs.field(factory=list)
+    events: list[str] = attrs.field(factory=list)
 
     def notify(self, event: Event) -> None:
         if not event.rises:
-            self.told.append(type(event).__name__)
+            self.events.append(type(event).__name__)
         super().notify(event)
 
 
-async def test_events_of_a_graph_come_in_pairs() -> None:
-    """A node that was never told that it is up may not have made what it would end."""
-    begun = Told("top", (Leaf("a"),))
+async def test_parent_down_is_sent_only_after_parent_up() -> None:
+    """A node that never got ParentUp may not have created what it would tear down."""
+    begun = EventRecorder("top", (Leaf("a"),))
     async with Graph(begun):
-        assert begun.told == ["ParentUp"]
-    assert begun.told == ["ParentUp", "ParentDown"]
-    failed = Told("top", (Leaf("a", says="fail"),))
+        assert begun.events == ["ParentUp"]
+    assert begun.events == ["ParentUp", "ParentDown"]
+    failed = EventRecorder("top", (Leaf("a", says="fail"),))
     with pytest.raises(OSError):
         async with Graph(failed):
             pass
-    assert failed.told == []
+    assert failed.events == []
 
 
-async def test_a_shared_child_is_one_node_with_two_parents() -> None:
+async def test_shared_child_is_one_node_with_two_parents() -> None:
     log: list[str] = []
     shared = Leaf("a", log=log)
     top = Both("top", (Pass("p", (shared,)), Pass("q", (shared,))))
@@ -81,7 +81,7 @@ async def test_a_shared_child_is_one_node_with_two_parents() -> None:
     assert log == ["start a", "stop a"]
 
 
-async def test_what_a_child_says_becomes_the_state_of_those_that_pass_it_on() -> None:
+async def test_child_state_propagates_through_pass_through_nodes() -> None:
     leaf = Leaf("a", says="down")
     async with Graph(Pass("p", (leaf,))) as graph:
         await graph.heard_from_top(1)
@@ -92,14 +92,14 @@ async def test_what_a_child_says_becomes_the_state_of_those_that_pass_it_on() ->
         assert not await graph.up(0)
 
 
-async def test_waiting_for_a_silent_child_ends_after_the_time_given() -> None:
+async def test_wait_for_silent_child_times_out() -> None:
     async with Graph(Leaf("a", says="nothing")) as graph:
         with anyio.fail_after(HANG_SECONDS):
             await graph.heard_from_top(0.01)
         assert graph.top.state is State.UNKNOWN
 
 
-async def test_a_layer_costs_nothing_for_a_fop_that_it_does_not_override() -> None:
+async def test_inherited_fop_is_bound_directly_to_child() -> None:
     leaf = Leaf("a", size=9)
     top = Pass("p", (Pass("q", (leaf,)),))
     async with Graph(top):
@@ -107,22 +107,22 @@ async def test_a_layer_costs_nothing_for_a_fop_that_it_does_not_override() -> No
         assert (await top.stat(Call(), ROOT_LOC)).iatt.size == 9
 
 
-async def test_relay_sees_every_fop_that_the_class_does_not_override() -> None:
+async def test_relay_sees_every_fop_that_class_does_not_override() -> None:
     seen: list[str] = []
 
     @attrs.define(eq=False)
-    class Door(Translator):
+    class FopRecorder(Translator):
         def relay(self, fop, *args, **kwargs):  # type: ignore[no-untyped-def]
             seen.append(fop.__name__)
             return super().relay(fop, *args, **kwargs)
 
-    async with Graph(Door("d", (Leaf("a"),))) as graph:
+    async with Graph(FopRecorder("d", (Leaf("a"),))) as graph:
         await graph.top.stat(Call(), ROOT_LOC)
 
     assert seen == ["stat"]
 
 
-async def test_a_fop_that_no_node_answers_is_eopnotsupp() -> None:
+async def test_unimplemented_fop_fails_with_eopnotsupp() -> None:
     top = Both("top", (Leaf("a"), Leaf("b")))
     async with Graph(top):
         for node in (top, *top.children):
@@ -131,18 +131,18 @@ async def test_a_fop_that_no_node_answers_is_eopnotsupp() -> None:
             assert caught.value.errno == errno.EOPNOTSUPP
 
 
-async def test_a_node_is_put_in_and_taken_out_by_relink() -> None:
+async def test_relink_inserts_and_removes_node() -> None:
     leaf, seen = Leaf("a", size=3), []
 
     @attrs.define(eq=False)
-    class Seeing(Translator):
+    class StatRecorder(Translator):
         async def stat(self, call, loc):  # type: ignore[no-untyped-def]
             seen.append(self.name)
             return await self.child.stat(call, loc)
 
     top = Pass("p", (leaf,))
     async with Graph(top) as graph:
-        top.children = (Seeing("s", (leaf,)),)
+        top.children = (StatRecorder("s", (leaf,)),)
         graph.relink()
         await top.stat(Call(), ROOT_LOC)
         top.children = (leaf,)
@@ -153,7 +153,7 @@ async def test_a_node_is_put_in_and_taken_out_by_relink() -> None:
         assert [node.name for node in graph.nodes] == ["a", "p"]
 
 
-async def test_a_translator_opens_once() -> None:
+async def test_translator_cannot_join_second_graph() -> None:
     leaf = Leaf("a")
     Graph(leaf)
     with pytest.raises(OSError) as caught:
@@ -161,7 +161,7 @@ async def test_a_translator_opens_once() -> None:
     assert caught.value.errno == errno.EBUSY
 
 
-async def test_a_graph_that_is_too_deep_is_refused_before_anything_starts() -> None:
+async def test_too_deep_graph_fails_with_eloop() -> None:
     node: Translator = Leaf("leaf")
     for number in range(DEPTH_MAX):
         node = Pass(f"p{number}", (node,))
@@ -171,7 +171,7 @@ async def test_a_graph_that_is_too_deep_is_refused_before_anything_starts() -> N
     assert caught.value.errno == errno.ELOOP
 
 
-async def test_a_graph_that_is_too_deep_claims_no_disk(tmp_path: Path) -> None:
+async def test_too_deep_graph_does_not_lock_its_brick(tmp_path: Path) -> None:
     """It would keep the lock: a graph that was never entered is never left."""
     node: Translator = Posix("brick", directory=str(tmp_path))
     for number in range(DEPTH_MAX):
@@ -183,7 +183,7 @@ async def test_a_graph_that_is_too_deep_claims_no_disk(tmp_path: Path) -> None:
         pass
 
 
-async def test_a_graph_whose_shared_nodes_multiply_is_refused_before_anything_starts() -> None:
+async def test_graph_with_exponentially_many_paths_is_refused() -> None:
     left, right = Leaf("left"), Leaf("right")
     nodes: tuple[Translator, ...] = (left, right)
     for number in range(40):
@@ -195,7 +195,7 @@ async def test_a_graph_whose_shared_nodes_multiply_is_refused_before_anything_st
     assert State.UP not in (left.state, right.state)
 
 
-async def test_work_under_way_is_waited_for_and_loops_are_ended() -> None:
+async def test_close_awaits_tasks_and_cancels_daemons() -> None:
     done: list[str] = []
 
     async def work() -> None:
@@ -211,12 +211,12 @@ async def test_work_under_way_is_waited_for_and_loops_are_ended() -> None:
     assert done == ["work"]
 
 
-def test_events_know_their_direction() -> None:
+def test_only_parent_events_and_subscriptions_travel_down() -> None:
     down = {kind.__name__ for kind in Event.__subclasses__() if not kind.rises}
     assert down == {"ParentUp", "ParentDown", "ChangesWanted"}
 
 
-async def test_find_gives_the_nodes_of_a_class_children_first() -> None:
+async def test_nodes_are_found_by_class_and_by_name() -> None:
     top = Both("top", (Pass("p", (Leaf("a"),)), Leaf("b")))
     async with Graph(top) as graph:
         assert [node.name for node in graph.find(Leaf)] == ["a", "b"]
@@ -225,7 +225,7 @@ async def test_find_gives_the_nodes_of_a_class_children_first() -> None:
             graph.node("nobody")
 
 
-async def test_work_under_way_is_finished_though_a_scope_around_the_whole_graph_is_cancelled() -> None:
+async def test_tasks_finish_despite_cancellation_around_graph() -> None:
     done: list[str] = []
 
     async def work() -> None:
@@ -256,7 +256,7 @@ def drain_timeouts(monkeypatch: pytest.MonkeyPatch) -> list[anyio.CancelScope]:
     return scopes
 
 
-async def test_a_graph_that_is_cancelled_does_not_wait_for_a_daemon_that_has_not_begun(drain_timeouts) -> None:
+async def test_cancelled_graph_does_not_wait_for_unstarted_daemon(drain_timeouts) -> None:
     async def loop() -> None:
         await anyio.sleep_forever()
 
@@ -275,25 +275,25 @@ async def test_a_graph_that_is_cancelled_does_not_wait_for_a_daemon_that_has_not
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-async def test_work_that_is_cancelled_before_its_first_step_is_answered_and_not_waited_for() -> None:
+async def test_task_cancelled_before_start_fails_with_enotconn() -> None:
     async def work() -> None:
         raise AssertionError("never begun")
 
     async with Graph(Leaf("leaf")) as graph:
         before = asyncio.all_tasks()
-        coming = graph.tasks.start(work())
+        future = graph.tasks.start(work())
         for task in asyncio.all_tasks() - before:
             task.cancel()
         with anyio.fail_after(HANG_SECONDS), pytest.raises(OSError) as raised:
-            await coming
+            await future
         assert raised.value.errno == errno.ENOTCONN
         with anyio.fail_after(HANG_SECONDS):
             await graph.tasks.finish()
 
 
 @pytest.mark.parametrize("turns", range(4))
-def test_the_end_of_a_loop_does_not_wait_for_a_daemon_that_has_not_begun(turns: int, drain_timeouts) -> None:
-    """`asyncio.run` cancels every task of its loop at once, `turns` of the loop after the daemon was started."""
+def test_loop_shutdown_does_not_wait_for_unstarted_daemon(turns: int, drain_timeouts) -> None:
+    """`asyncio.run` cancels all tasks together, `turns` loop iterations after the daemon was started."""
 
     async def loop() -> None:
         await anyio.sleep_forever()
@@ -313,7 +313,7 @@ def test_the_end_of_a_loop_does_not_wait_for_a_daemon_that_has_not_begun(turns: 
     assert [scope.cancel_called for scope in drain_timeouts] == [False]
 
 
-def test_a_failed_task_group_of_the_program_does_not_cancel_the_end_of_a_graph() -> None:
+def test_failed_task_group_does_not_cancel_graph_shutdown() -> None:
     async def fail() -> None:
         raise FileNotFoundError
 
@@ -327,7 +327,7 @@ def test_a_failed_task_group_of_the_program_does_not_cancel_the_end_of_a_graph()
     assert asyncio.run(main()) == "done"
 
 
-def test_a_program_that_is_cancelled_while_a_graph_ends_learns_of_it() -> None:
+def test_cancellation_during_graph_shutdown_is_propagated() -> None:
     async def main() -> None:
         task = asyncio.current_task()
         assert task is not None

@@ -1,4 +1,4 @@
-"""The problems that `link` finds in a spec whose text is correct: each once, at its place, with a hint."""
+"""`link` reports each problem of a syntactically valid spec once, with its position and a hint."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from volgraph.graph import Translator, all_that_is_wrong, link
 from volgraph.volspec import SpecError, load, parse
 from volgraph.volspec.errors import PROBLEMS_MAX
 
-FOLDER = ROOT / "tests/support/broken_specs"
+SPECS = ROOT / "tests/support/broken_specs"
 
 BROKEN: dict[str, list[tuple[int, int, str]]] = {
     "link-arbiter.vol": [(14, 24, "'c' can be an arbiter only")],
@@ -54,8 +54,8 @@ def problems_of(path: Path) -> SpecError:
 
 
 @pytest.mark.parametrize("name", sorted(BROKEN))
-def test_a_spec_that_cannot_be_linked_gives_exactly_its_problems(name: str) -> None:
-    found = problems_of(FOLDER / name).problems
+def test_broken_spec_reports_exactly_expected_link_problems(name: str) -> None:
+    found = problems_of(SPECS / name).problems
 
     places = [(problem.position.line, problem.position.column) for problem in found if problem.position]
     assert places == [(line, column) for line, column, _ in BROKEN[name]]
@@ -65,20 +65,20 @@ def test_a_spec_that_cannot_be_linked_gives_exactly_its_problems(name: str) -> N
         assert problem.hint
 
 
-def test_every_such_example_stands_in_the_table() -> None:
-    assert {path.name for path in FOLDER.glob("link-*")} == set(BROKEN)
+def test_every_broken_spec_file_has_expected_problems() -> None:
+    assert {path.name for path in SPECS.glob("link-*")} == set(BROKEN)
 
 
-def test_a_misspelt_word_is_answered_with_the_nearest_one() -> None:
-    hints = {name: problems_of(FOLDER / name).problems[0].hint for name in BROKEN}
+def test_misspelt_type_or_option_suggests_closest_match() -> None:
+    hints = {name: problems_of(SPECS / name).problems[0].hint for name in BROKEN}
 
     assert hints["link-unknown-type.vol"] == "did you mean 'storage/posix'?"
     assert hints["link-option-misspelt.vol"] == "did you mean 'directory'?"
 
 
 @pytest.mark.parametrize("name", ["link-keeps-the-data.vol"])
-def test_no_hint_drops_a_part_that_files_need(name: str) -> None:
-    (problem,) = problems_of(FOLDER / name).problems
+def test_unsupported_data_holding_type_suggests_glusterfs_mount(name: str) -> None:
+    (problem,) = problems_of(SPECS / name).problems
 
     assert "mount the volume with GlusterFS" in (problem.hint or "")
 
@@ -91,20 +91,20 @@ def test_another_top_is_chosen_by_name() -> None:
         link(spec, top="c")
 
 
-def test_a_volume_that_is_not_used_is_a_warning() -> None:
+def test_unused_volume_causes_warning() -> None:
     spec = parse("volume a\n type storage/memory\nend-volume\nvolume b\n type storage/memory\nend-volume")
 
     assert link(spec).warnings == ["volume a: not used below b"]
 
 
-def test_a_stock_translator_is_passed_through_with_a_warning() -> None:
+def test_stock_translator_is_passed_through_with_warning() -> None:
     text = "volume a\n type storage/memory\nend-volume\n"
     text += "volume b\n type performance/write-behind\n option cache-size 1MB\n subvolumes a\nend-volume"
 
     assert any("forwards every fop" in warning for warning in link(parse(text)).warnings)
 
 
-def test_of_very_many_problems_the_first_are_told() -> None:
+def test_number_of_reported_link_problems_is_capped() -> None:
     text = "".join(f"volume v{number}\n  type storage/poix\nend-volume\n" for number in range(3000))
     with pytest.raises(SpecError) as caught:
         link(parse(text))
@@ -113,24 +113,24 @@ def test_of_very_many_problems_the_first_are_told() -> None:
     assert "there are more errors" in caught.value.problems[-1].message
 
 
-def test_options_without_effect_are_one_line_for_each_volume() -> None:
+def test_ignored_options_share_one_warning_per_volume() -> None:
     text = "volume a\n type storage/memory\nend-volume\n"
     text += "volume b\n type performance/md-cache\n{} subvolumes a\nend-volume\n"
-    told = []
+    reported = []
     for options in ("x", "xy"):
         warnings = link(parse(text.format("".join(f" option {each} 1\n" for each in options)))).warnings
-        told += [line for line in warnings if "no effect" in line]
-    assert told == ["volume b: option 'x' has no effect here", "volume b: options 'x', 'y' have no effect here"]
+        reported += [line for line in warnings if "no effect" in line]
+    assert reported == ["volume b: option 'x' has no effect here", "volume b: options 'x', 'y' have no effect here"]
 
 
 @pytest.mark.parametrize(("directory", "whole"), [("/", "this machine"), ("~", "your home directory")])
-def test_a_brick_that_is_a_whole_home_or_machine_is_warned_of(directory, whole):
+def test_brick_at_root_or_home_causes_warning(directory, whole):
     text = f"volumes: {{a: {{type: storage/posix, options: {{directory: {directory}}}}}}}"
     expected = f"volume a: everything in {whole} would belong to the volume: use a dedicated directory"
     assert link(parse(text, format="yaml")).warnings == [expected]
 
 
-def test_an_argument_of_an_init_of_ones_own_is_no_option():
+def test_custom_init_argument_is_rejected_as_option():
     class Keyed(Translator):
         def __init__(self, name, children, key=7):
             super().__init__(name, children)
@@ -141,5 +141,5 @@ def test_an_argument_of_an_init_of_ones_own_is_no_option():
 
 
 @pytest.mark.parametrize("name", ["link-known-to-glusterfs.vol", "link-keeps-the-data.vol"])
-def test_a_type_of_glusterfs_may_be_meant_as_a_plugin(name):
-    assert "--plugin" in problems_of(FOLDER / name).problems[0].hint
+def test_unsupported_glusterfs_type_hint_mentions_plugins(name):
+    assert "--plugin" in problems_of(SPECS / name).problems[0].hint

@@ -1,4 +1,4 @@
-"""A fop whose author forgot a `return`, an `await` or an `async` is told to whoever uses the reply."""
+"""A fop that lacks a `return`, `await` or `async` raises a clear error where its reply is used."""
 
 import re
 
@@ -63,19 +63,21 @@ RETURN = [NoReturn, NoReturnInABranch, NoReturnInAWith, NoReturnOfRelay]
         (NoAsyncNorReturn, "None", "async"),
     ],
 )
-def test_the_caller_is_told_the_node_the_fop_and_what_was_forgotten(kind, returned, forgotten, over):
-    said = f"mine: writev of {kind.__name__} returned {returned}, and must return Written: is `{forgotten}` forgotten?"
+def test_error_names_node_fop_and_missing_keyword(kind, returned, forgotten, over):
+    message = (
+        f"mine: writev of {kind.__name__} returned {returned}, and must return Written: is `{forgotten}` forgotten?"
+    )
     top = over(kind("mine", [Memory("disk")]))
-    with volgraph.open_sync(top) as volume, pytest.raises((AttributeError, TypeError), match=f"^{re.escape(said)}$"):
+    with volgraph.open_sync(top) as volume, pytest.raises((AttributeError, TypeError), match=f"^{re.escape(message)}$"):
         volume.write_bytes("/x", b"1")
 
 
-def test_check_says_the_same():
+def test_conformance_check_reports_missing_return():
     with pytest.raises(AssertionError, match="mine: writev of NoReturn returned None, and must return Written"):
         testing.check(lambda disk: NoReturn("mine", [disk]))
 
 
-def test_a_reply_that_nobody_uses_may_be_missing():
+def test_unused_reply_may_be_missing():
     class Flushing(Translator):
         async def flush(self, *args):
             await self.child.flush(*args)
@@ -85,7 +87,7 @@ def test_a_reply_that_nobody_uses_may_be_missing():
         assert volume.read_bytes("/x") == b"1"
 
 
-def test_a_fop_need_not_be_a_coroutine_function():
+def test_fop_need_not_be_coroutine_function():
     class Plain(Translator):
         def writev(self, *args):
             return self.child.writev(*args)

@@ -1,4 +1,4 @@
-"""A method that was meant as a fop is told, as nothing ever calls it."""
+"""A method that looks like a misspelt fop causes a warning, because nothing would ever call it."""
 
 import warnings
 
@@ -20,14 +20,14 @@ async def method(self, *args):
 
 
 @pytest.mark.parametrize(("name", "meant"), [("wirtev", "writev"), ("opne", "open"), ("look_up", "lookup")])
-def test_it_is_told_once_where_the_method_stands(name, meant):
-    with pytest.warns(UserWarning, match=f"^Mine.{name} is not a fop: did you mean {meant}") as told:
+def test_misspelt_fop_warns_once_at_its_definition(name, meant):
+    with pytest.warns(UserWarning, match=f"^Mine.{name} is not a fop: did you mean {meant}") as caught:
         make(times=2, **{name: method})
 
-    assert [(each.filename, each.lineno) for each in told] == [(__file__, method.__code__.co_firstlineno)]
+    assert [(each.filename, each.lineno) for each in caught] == [(__file__, method.__code__.co_firstlineno)]
 
 
-def test_check_tells_it_too():
+def test_conformance_check_reports_misspelt_fop():
     class Mine(Translator):
         async def wirtev(self, *args):
             raise PermissionError("no")
@@ -38,7 +38,7 @@ def test_check_tells_it_too():
     assert str(checked).splitlines()[1:] == ["Mine.wirtev is not a fop: did you mean writev?"]
 
 
-def test_other_methods_are_not_taken_for_fops():
+def test_helper_methods_cause_no_misspelling_warning():
     async def writev(self, *args):
         return await self.write(*args)
 

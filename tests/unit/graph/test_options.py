@@ -1,4 +1,4 @@
-"""An option is a field: read from text, checked from Python, listed for people."""
+"""Options are fields: parsed from text, validated when passed from Python, and listed for help."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Sample(Translator):
         (uuid, "5F0C3A52-9a0b-4d7e-8e64-0a1b2c3d4e5f", "5f0c3a52-9a0b-4d7e-8e64-0a1b2c3d4e5f"),
     ],
 )
-def test_text_is_read_as_glusterfs_reads_it(kind: OptionType, given: str, value: Any) -> None:
+def test_option_text_is_parsed_like_glusterfs(kind: OptionType, given: str, value: Any) -> None:
     assert kind.read(given) == value
 
 
@@ -82,19 +82,19 @@ def test_text_is_read_as_glusterfs_reads_it(kind: OptionType, given: str, value:
         (uuid, "5f0c3a52"),
     ],
 )
-def test_what_cannot_be_read_is_a_value_error_that_says_why(kind: OptionType, given: str) -> None:
+def test_invalid_option_text_raises_value_error(kind: OptionType, given: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         kind.read(given)
 
 
-def test_a_python_caller_passes_values_or_text() -> None:
+def test_constructor_accepts_option_as_value_or_text() -> None:
     assert Sample("s", directory="/x", delay_ms="7").delay_ms == 7  # type: ignore[arg-type]
     assert Sample("s", directory="/x", delay_ms=7).delay_ms == 7
     with pytest.raises(ValueError, match="out of range"):
         Sample("s", directory="/x", delay_ms=1001)
 
 
-def test_a_spec_may_use_any_of_an_options_names_but_one_only() -> None:
+def test_alias_is_accepted_but_not_together_with_key() -> None:
     fields, wrong = read_text(Sample, {"directory": "/x", "old.mode": "off"})
     assert (fields, wrong) == ({"directory": "/x", "mode": "off"}, {})
 
@@ -102,19 +102,19 @@ def test_a_spec_may_use_any_of_an_options_names_but_one_only() -> None:
     assert "an alias of 'the-mode'" in wrong["old.mode"].message
 
 
-def test_a_family_of_options_is_a_dict_by_what_stands_for_the_star() -> None:
+def test_wildcard_options_are_collected_in_dict() -> None:
     fields, wrong = read_text(Sample, {"auth.addr.brick.allow": "*", "auth.ip.other.allow": "10.*"})
     assert (fields, wrong) == ({"auth": {"brick": "*", "other": "10.*"}}, {})
 
 
-def test_an_option_without_default_is_required_and_one_known_elsewhere_is_ignored() -> None:
+def test_required_option_is_reported_and_ignored_options_are_dropped() -> None:
     assert [each.key for each in missing(Sample, {})] == ["directory"]
 
     fields, wrong = read_text(Sample, {"cache-size": "1MB", "transport.listen-backlog": "9"})
     assert (fields, wrong) == ({}, {})
 
 
-def test_the_options_are_listed_in_the_order_of_their_declaration() -> None:
+def test_options_are_listed_in_order_of_their_declaration() -> None:
     assert [each.key for each in options_of(Sample)] == ["directory", "delay-ms", "the-mode", "auth.addr.*.allow"]
 
 

@@ -1,4 +1,4 @@
-"""Relative paths in a spec begin in the folder of its file."""
+"""Relative paths in a spec are resolved against the directory of its file."""
 
 import os
 from pathlib import Path
@@ -18,8 +18,8 @@ def directory_of(path: Path | str, **how: dict[str, str]) -> str:
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder of the spec. The program runs in another one, which has a brick of the same name."""
+def spec_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The spec's directory. The working directory is another one, which has a brick of the same name."""
     (tmp_path / "elsewhere" / "data").mkdir(parents=True)
     (tmp_path / "specs").mkdir()
     monkeypatch.chdir(tmp_path / "elsewhere")
@@ -41,44 +41,44 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("/srv/data", "/srv/data"),
     ],
 )
-def test_where_a_path_leads(written: str, meant: str, folder: Path) -> None:
-    (folder / "a.vol").write_text(TEXT.format(directory=written))
+def test_brick_path_is_resolved_against_spec_directory(written: str, meant: str, spec_dir: Path) -> None:
+    (spec_dir / "a.vol").write_text(TEXT.format(directory=written))
 
-    wanted = os.path.normpath(meant.format(specs=folder, above=folder.parent))
-    assert directory_of(folder / "a.vol") == directory_of("../specs/a.vol") == wanted
-
-
-def test_a_spec_means_the_same_by_each_of_its_names(folder: Path) -> None:
-    (folder / "a.vol").write_text(TEXT.format(directory="data"))
-    os.symlink(folder / "a.vol", "link.vol")
-
-    assert directory_of("link.vol") == f"{folder}/data"
+    wanted = os.path.normpath(meant.format(specs=spec_dir, above=spec_dir.parent))
+    assert directory_of(spec_dir / "a.vol") == directory_of("../specs/a.vol") == wanted
 
 
-def test_a_parameter_may_be_relative_too(folder: Path) -> None:
-    (folder / "a.vol").write_text(TEXT.format(directory="${dir}/data"))
+def test_symlinked_spec_resolves_paths_from_real_location(spec_dir: Path) -> None:
+    (spec_dir / "a.vol").write_text(TEXT.format(directory="data"))
+    os.symlink(spec_dir / "a.vol", "link.vol")
 
-    assert directory_of(folder / "a.vol", params={"dir": "disks"}) == f"{folder}/disks/data"
+    assert directory_of("link.vol") == f"{spec_dir}/data"
 
 
-def test_a_path_may_not_go_up_again(folder: Path) -> None:
-    """Behind a symlink `..` leads elsewhere than it seems to."""
-    (folder / "a.vol").write_text(TEXT.format(directory="link/../data"))
+def test_relative_parameter_is_resolved_against_spec_directory(spec_dir: Path) -> None:
+    (spec_dir / "a.vol").write_text(TEXT.format(directory="${dir}/data"))
+
+    assert directory_of(spec_dir / "a.vol", params={"dir": "disks"}) == f"{spec_dir}/disks/data"
+
+
+def test_dotdot_inside_path_is_rejected(spec_dir: Path) -> None:
+    """After a symlink, `..` does not lead to the lexical parent."""
+    (spec_dir / "a.vol").write_text(TEXT.format(directory="link/../data"))
 
     with pytest.raises(SpecError, match=r"a.vol:3:20: option 'directory': 'link/../data' is not an absolute path"):
-        directory_of(folder / "a.vol")
+        directory_of(spec_dir / "a.vol")
 
 
 @pytest.mark.parametrize("written", ["data", "../data", "~nobody-has-this-name/data", '""', "/srv/../data"])
-def test_a_text_without_a_file_has_no_folder(written: str, folder: Path) -> None:
+def test_spec_from_string_requires_absolute_paths(written: str, spec_dir: Path) -> None:
     with pytest.raises(SpecError, match=r"is not an absolute path without '..'") as caught:
         volgraph.link(volgraph.parse(TEXT.format(directory=written)))
     assert "use an absolute path" in str(caught.value)
 
 
-def test_other_mistakes_of_the_spec_are_told_with_no_word_of_the_path(folder: Path) -> None:
-    (folder / "a.vol").write_text(TEXT.format(directory="data") + "oops\n")
+def test_syntax_error_adds_no_spurious_relative_path_error(spec_dir: Path) -> None:
+    (spec_dir / "a.vol").write_text(TEXT.format(directory="data") + "oops\n")
     with pytest.raises(SpecError) as caught:
-        volgraph.open_sync(folder / "a.vol").__enter__()
+        volgraph.open_sync(spec_dir / "a.vol").__enter__()
 
     assert [problem.position.line for problem in caught.value.problems if problem.position] == [5]

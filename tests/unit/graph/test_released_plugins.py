@@ -16,7 +16,7 @@ from volgraph.translators import Afr, Memory, Posix
 pytestmark = pytest.mark.anyio
 
 
-def test_the_released_import_path_of_complete_reads_and_writes():
+def test_in_full_helpers_keep_released_import_path():
     assert (in_full.read_in_full, in_full.write_in_full) == (volgraph.graph.read_in_full, volgraph.graph.write_in_full)
 
 
@@ -38,7 +38,7 @@ class SeesAll(Translator):
 
 
 @pytest.mark.parametrize(("old", "new"), [*FLAGS.items(), ("bytes_at_once", "max_write")])
-def test_a_retired_flag_can_be_read_overridden_and_set(old, new):
+def test_retired_flag_can_be_read_overridden_and_set(old, new):
     brick, value = Memory("brick"), True if old in FLAGS else 123
     assert getattr(brick, old) == getattr(features_of(brick), new)
     for override in (value, property(lambda self: value)):
@@ -49,13 +49,13 @@ def test_a_retired_flag_can_be_read_overridden_and_set(old, new):
     assert getattr(features_of(node), new) == getattr(node, old) == value
 
 
-def test_an_override_can_call_super_and_turn_a_feature_off():
-    class Choosy(Memory):
+def test_override_can_call_super_and_turn_feature_off():
+    class Conditional(Memory):
         @property
         def whole_files(self):
             return super().whole_files and self.name == "yes"
 
-    assert [features_of(Choosy(name)).inline_contents for name in ("yes", "no")] == [True, False]
+    assert [features_of(Conditional(name)).inline_contents for name in ("yes", "no")] == [True, False]
 
 
 def test_deleted_flags_can_still_be_read_and_overridden():
@@ -76,7 +76,7 @@ class Forwarding(Translator):
         return self.child.readv(*args)
 
 
-async def test_a_cipher_does_not_inherit_whole_files_even_below_another_released_plugin():
+async def test_transforming_plugin_does_not_inherit_whole_files():
     class Cipher(Forwarding):
         def writev(self, call, fd, data, *rest):
             return self.child.writev(call, fd, bytes(data).swapcase(), *rest)
@@ -87,7 +87,7 @@ async def test_a_cipher_does_not_inherit_whole_files_even_below_another_released
     assert features_of(Forwarding("top", [Memory("brick")])).inline_contents
 
 
-class Glancing(Translator):
+class RetiredLookups(Translator):
     """Overrides `lookup`, and forwards the three retired lookups itself."""
 
     takes_glances = True
@@ -112,8 +112,8 @@ class Glancing(Translator):
         return super().lookup_along(call, way)
 
 
-async def test_the_retired_lookups_are_called_and_answered(tmp_path):
-    top = Glancing("top", [Posix("brick", directory=str(tmp_path))])
+async def test_retired_lookup_hooks_are_still_called(tmp_path):
+    top = RetiredLookups("top", [Posix("brick", directory=str(tmp_path))])
     async with volgraph.open(top) as vol:
         await vol.mkdir("/d")
         await vol.write_bytes("/d/f", b"text")
@@ -129,7 +129,7 @@ async def test_the_retired_lookups_are_called_and_answered(tmp_path):
         assert (await top.child.lookup_along(Call(), hint)).iatt.size == 4
 
 
-async def test_detours_replace_fops_and_can_build_on_those_of_the_base(tmp_path):
+async def test_detours_replace_fops_and_can_extend_base(tmp_path):
     class Detouring(Posix):
         def detours(self):
             fops = super().detours()
@@ -144,14 +144,14 @@ async def test_detours_replace_fops_and_can_build_on_those_of_the_base(tmp_path)
         await reply
 
 
-def test_the_retired_flags_of_a_graph_are_its_options():
+def test_retired_graph_flags_map_to_options():
     graph = Graph(Memory("brick"))
     assert [graph.has_door, graph.brief, graph.patient] == [False] * 3
     graph.has_door = graph.brief = graph.patient = True
     assert [graph.options.control_socket, graph.options.one_shot, graph.options.wait_for_servers] == [True] * 3
 
 
-def test_the_conformance_faults_reach_a_brick_with_detours():
+def test_conformance_faults_reach_brick_with_detours():
     class Detouring(Memory):
         def detours(self):
             return {}
@@ -195,7 +195,7 @@ def with_own(name, kind):
 @pytest.mark.parametrize(
     "kind", ["option", "slotless option", "method", "method without arguments", "property", "attribute"]
 )
-async def test_a_plugin_keeps_a_name_that_translator_has_added(name, kind, tmp_path):
+async def test_plugin_member_may_shadow_newer_translator_member(name, kind, tmp_path):
     cls, brick = with_own(name, kind), Posix("brick", directory=str(tmp_path))
     own = cls("own", [brick])
     top = cls("top", [Afr("mirror", [own, Memory("other")])])

@@ -1,4 +1,4 @@
-"""Pictures of linked nodes."""
+"""Rendering a graph as a tree, Mermaid, DOT and JSON."""
 
 import json
 
@@ -16,7 +16,7 @@ def linked(top: Translator) -> Translator:
     return Graph(top).top
 
 
-def test_a_tree_has_one_line_a_node_and_draws_a_shared_one_once() -> None:
+def test_tree_expands_shared_node_only_once() -> None:
     assert render.tree(linked(two_tops_over_one())) == "\n".join(
         (
             "top (Afr)",
@@ -30,22 +30,22 @@ def test_a_tree_has_one_line_a_node_and_draws_a_shared_one_once() -> None:
     )
 
 
-def test_a_tree_can_be_drawn_in_ascii_with_words_of_the_caller() -> None:
+def test_tree_supports_ascii_and_custom_labels() -> None:
     assert render.tree(linked(Afr("a", (Memory("x"), Memory("y")))), lambda node: node.name.upper(), render.ASCII) == (
         "A\n|-- X\n`-- Y"
     )
 
 
-def test_a_graph_of_twenty_thousand_levels_is_drawn_without_recursion() -> None:
+def test_very_deep_graph_renders_without_recursion() -> None:
     top: Translator = Memory("leaf")
     for number in range(20_000):
         top = PassThrough(f"p{number}", (top,))
 
-    for picture in (render.mermaid(top), render.dot(top), render.as_json(top)):
-        assert "p19999" in picture
+    for rendered in (render.mermaid(top), render.dot(top), render.as_json(top)):
+        assert "p19999" in rendered
 
 
-def test_mermaid_and_dot_number_the_nodes_and_quote_their_names() -> None:
+def test_mermaid_and_dot_number_nodes_and_quote_their_names() -> None:
     top = linked(Afr('say "hi"', (Memory("a\\b"), Memory("<c>"))))
 
     assert render.mermaid(top) == "\n".join(
@@ -72,12 +72,12 @@ def test_mermaid_and_dot_number_the_nodes_and_quote_their_names() -> None:
     )
 
 
-def test_json_tells_what_is_not_at_its_default_children_first() -> None:
-    told = json.loads(render.as_json(linked(two_tops_over_one())))
+def test_json_lists_children_first_with_non_default_options() -> None:
+    document = json.loads(render.as_json(linked(two_tops_over_one())))
 
-    assert told["top"] == "top"
-    assert [node["name"] for node in told["volumes"]][-1] == "top"
-    assert next(node for node in told["volumes"] if node["name"] == "m") == {
+    assert document["top"] == "top"
+    assert [node["name"] for node in document["volumes"]][-1] == "top"
+    assert next(node for node in document["volumes"] if node["name"] == "m") == {
         "name": "m",
         "type": "Memory",
         "options": {"size-limit": 65536},

@@ -30,7 +30,7 @@ LEFT, RIGHT = "left cluster/afr a shared", "right cluster/afr shared c"
         (LEFT, "traced debug/trace shared", "right cluster/afr traced c", "top cluster/afr left right"),
     ],
 )
-def test_a_brick_below_two_mirrors_is_refused(volumes: tuple[str, ...]) -> None:
+def test_brick_below_two_mirrors_is_refused(volumes: tuple[str, ...]) -> None:
     text = spec(*volumes)
     with pytest.raises(SpecError, match="'shared' is below both 'left' and") as refused:
         link(parse(text))
@@ -45,11 +45,11 @@ def test_a_brick_below_two_mirrors_is_refused(volumes: tuple[str, ...]) -> None:
     [(LEFT, RIGHT), (LEFT, "top protocol/server shared left"), (LEFT, "top cluster/afr left c")],
     ids=["unused mirror", "exported and mirrored", "nested"],
 )
-def test_a_brick_with_one_mirror_directly_above_links(volumes: tuple[str, ...]) -> None:
+def test_brick_with_single_mirror_parent_is_accepted(volumes: tuple[str, ...]) -> None:
     assert link(parse(spec(*volumes))).node("shared").parents
 
 
-def test_the_rule_follows_the_declaration_in_a_graph_made_in_python() -> None:
+def test_exclusive_plugin_cannot_share_child_with_mirror() -> None:
     class Journal(Translator):
         exclusive: ClassVar[bool] = True
 

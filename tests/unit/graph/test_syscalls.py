@@ -38,23 +38,23 @@ asyncio.run(main())
 """
 
 
-def test_the_package_works_in_a_python_that_was_built_for_old_systems(tmp_path: Path) -> None:
+def test_copy_file_range_works_without_os_module_support(tmp_path: Path) -> None:
     command = [sys.executable, "-c", AS_CONDAS_PYTHON, tmp_path]
     assert subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout == b"b'23456'\n"
 
 
-def test_a_range_is_copied_by_the_c_library(tmp_path: Path) -> None:
+def test_libc_copy_file_range_honours_offsets_and_raises_errno(tmp_path: Path) -> None:
     (tmp_path / "old").write_bytes(b"0123456789")
     with open(tmp_path / "old", "rb") as old, open(tmp_path / "new", "wb") as new:
         assert syscalls.copy_file_range(old.fileno(), new.fileno(), 4, 3, 1) == 4
-        assert syscalls.copy_file_range(old.fileno(), new.fileno(), 100, 8) == 2  # on from where `new` stands
+        assert syscalls.copy_file_range(old.fileno(), new.fileno(), 100, 8) == 2  # at the current position of `new`
         with pytest.raises(OSError) as refused:
             syscalls.copy_file_range(old.fileno(), -1, 4)
     assert refused.value.errno == errno.EBADF
     assert (tmp_path / "new").read_bytes() == b"89456"
 
 
-def test_an_fallocate_that_is_interrupted_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fallocate_is_retried_after_eintr(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python itself retries the calls that it makes; this one is made through the C library."""
     codes = [errno.EINTR, errno.EINTR, 0]
 

@@ -38,15 +38,15 @@ class WrappingStat(Translator):
     def stat(self, call, loc):
         return self._finish(self.child.stat(call, loc))
 
-    async def _finish(self, answer):
-        return await answer
+    async def _finish(self, reply):
+        return await reply
 
 
 def stack() -> Translator:
     return Trace("outer", [WrappingStat("wrapping", [Trace("inner", [AsyncStat("async", [Memory("brick")])])])])
 
 
-def test_a_fop_started_on_a_closed_graph_is_closed_at_every_level(leaks):
+def test_fop_started_on_closed_graph_leaks_no_coroutine(leaks):
     async def main():
         async with Graph(stack()) as graph:
             fop = graph.top.stat(Call(), Loc(ROOT_GFID))

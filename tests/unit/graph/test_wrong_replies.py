@@ -1,4 +1,4 @@
-"""A reply of the wrong type is an error that names the class. A mount and a server go on, and send nothing of it."""
+"""A reply of the wrong type raises an error that names the class. Mounts and servers return EIO and continue."""
 
 import errno
 from array import array
@@ -39,19 +39,19 @@ def anyio_backend():
 
 @attrs.define(eq=False)
 class Wrong(Translator):
-    """Answers a fop with what stands in `answers`."""
+    """Replaces the reply of each fop that is in `replies`."""
 
-    answers: dict = attrs.field(factory=dict)
+    replies: dict = attrs.field(factory=dict)
 
     async def relay(self, fop, *args):
         reply = await super().relay(fop, *args)
-        return self.answers.get(fop.__name__, reply)
+        return self.replies.get(fop.__name__, reply)
 
 
-class WrongAtOnce(Wrong):
+class WrongSync(Wrong):
     def relay(self, fop, *args):
-        if fop.__name__ in self.answers:
-            return ReadyReply(self.answers[fop.__name__])
+        if fop.__name__ in self.replies:
+            return ReadyReply(self.replies[fop.__name__])
         return Translator.relay(self, fop, *args)
 
 
@@ -65,9 +65,9 @@ class Above(Translator):
         return await super().relay(fop, *args)
 
 
-@pytest.mark.parametrize("kind", [Wrong, WrongAtOnce, WrongInAHelper])
+@pytest.mark.parametrize("kind", [Wrong, WrongSync, WrongInAHelper])
 @pytest.mark.parametrize(
-    ("fop", "reply", "use", "said"),
+    ("fop", "reply", "use", "message"),
     [
         ("readv", Data("text"), "read_bytes", "returned Data with a str as data: it must be bytes"),
         ("readv", b"bytes", "read_bytes", "returned a bytes, and must return Data: write"),
@@ -75,16 +75,16 @@ class Above(Translator):
         ("lookup", LookedUp(None), "stat", "returned LookedUp with None as iatt"),
     ],
 )
-def test_the_error_names_the_class_that_is_wrong_and_none_above_it(kind, fop, reply, use, said):
+def test_wrong_reply_error_names_offending_class(kind, fop, reply, use, message):
     node = kind("mine", [Memory("disk")])
     with volgraph.open_sync(Above("above", [node])) as volume:
         volume.write_bytes("/f", b"hello")
-        node.answers[fop] = reply
-        with pytest.raises(TypeError, match=f"^mine: {fop} of {kind.__name__} {said}"):
+        node.replies[fop] = reply
+        with pytest.raises(TypeError, match=f"^mine: {fop} of {kind.__name__} {message}"):
             getattr(volume, use)("/f")
 
 
-def test_a_reply_of_another_class_serves_those_who_find_what_they_need():
+def test_wrong_reply_class_is_tolerated_if_fields_suffice():
     node = Wrong("mine", [Memory("disk")], {"flush": Written(0), "unlink": Written(0)})
     with volgraph.open_sync(wired(node)) as volume:
         volume.write_bytes("/f", b"hello")
@@ -96,7 +96,7 @@ class Bare(Translator):
         return (await self.child.readv(*args)).data
 
 
-def test_a_command_says_it_in_one_line(tmp_path, capfd):
+def test_command_reports_wrong_reply_in_one_line(tmp_path, capfd):
     (tmp_path / "a").mkdir()
     (tmp_path / "a/f").write_text("hello")
     brick = "volume a\n type storage/posix\n option directory a\nend-volume\n"
@@ -105,21 +105,21 @@ def test_a_command_says_it_in_one_line(tmp_path, capfd):
     assert "volgraph: mine: readv of Bare returned a bytearray" in capfd.readouterr().err
 
 
-def unwatched(node, fop, reply):
-    """Let a node answer by a function that is no method of its class."""
+def override_unchecked(node, fop, reply):
+    """Override a fop on the instance, where its reply is not checked."""
     vars(node)[fop] = lambda *args: ReadyReply(reply)
 
 
 @pytest.mark.anyio
 @pytest.mark.both_loops
-async def test_a_mount_answers_with_eio_and_goes_on(caplog):
+async def test_mount_returns_eio_for_wrong_reply_and_continues(caplog):
     node = Wrong("mine", [Memory("disk")], {"readv": Data("text", end=True)})
     async with fake_kernel(node) as mount:
         _, file = await mount.made("f")
         with pytest.raises(Refused, match="EIO"):
             await mount.read(file, 100)
         assert "readv of Wrong returned Data with a str" in caplog.messages[0]
-        unwatched(node, "readv", Data("text", end=True))
+        override_unchecked(node, "readv", Data("text", end=True))
         with pytest.raises(Refused, match="EIO"):
             await mount.read(file, 100)
         await mount.made("g")
@@ -127,32 +127,32 @@ async def test_a_mount_answers_with_eio_and_goes_on(caplog):
 
 @pytest.mark.anyio
 @pytest.mark.both_loops
-async def test_a_server_answers_with_eio_and_goes_on(caplog):
-    node = WrongAtOnce("mine", [Memory("disk")])
+async def test_server_returns_eio_for_wrong_reply_and_continues(caplog):
+    node = WrongSync("mine", [Memory("disk")])
     top, call = wired(node), Call()
     async with volgraph.open(top) as volume:
         await volume.write_bytes("/f", b"hello")
         fd = Fd((await top.lookup(call, Loc(parent=ROOT_LOC.gfid, name=b"f"))).iatt.gfid)
 
-        async def fails(answer):
+        async def fails(reply):
             with anyio.fail_after(HANG_SECONDS), pytest.raises(OSError) as caught:
-                await answer
+                await reply
             assert caught.value.errno == errno.EIO
 
-        node.answers |= {"readv": Data("text"), "readdir": Entries([Entry("f", 1)]), "getxattr": Xattrs({"a": "b"})}
+        node.replies |= {"readv": Data("text"), "readdir": Entries([Entry("f", 1)]), "getxattr": Xattrs({"a": "b"})}
         await fails(top.readv(call, fd, 100, 0))
         await fails(top.readdir(call, Fd(ROOT_LOC.gfid), 100, 0))
         await fails(top.getxattr(call, ROOT_LOC, None))
-        assert ["of WrongAtOnce returned" in message for message in caplog.messages] == [True] * 3
+        assert ["of WrongSync returned" in message for message in caplog.messages] == [True] * 3
 
-        node.answers["finodelk"] = 5
+        node.replies["finodelk"] = 5
         lock = (call, "domain", fd, LockCommand.SET, Flock())
         assert [step.errno for step in await top.client.chain([("finodelk", lock)])] == [errno.EIO]
 
-        unwatched(node, "readv", Data("text"))
+        override_unchecked(node, "readv", Data("text"))
         await fails(top.readv(call, fd, 100, 0))
         for data in (array("I", [1, 2]), memoryview(b"hello")[::-1]):
-            unwatched(node, "readv", Data(data))
+            override_unchecked(node, "readv", Data(data))
             assert (await top.readv(call, fd, 100, 0)).data == bytes(data)
 
         with pytest.raises(TypeError, match="the data of writev is a str"):

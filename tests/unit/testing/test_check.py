@@ -1,4 +1,4 @@
-"""`testing.check` tells who keeps the contracts, and names what is broken."""
+"""`check_conformance` passes conforming translators, and names each contract that others violate."""
 
 import errno
 from collections.abc import Awaitable, Callable
@@ -22,8 +22,8 @@ class Upper(Translator):
         return reply.with_data(bytes(reply.data).upper())
 
 
-class Forgetful(Translator):
-    """Say that everything was written, and drop the last byte."""
+class DropsLastByte(Translator):
+    """Drop the last byte of each write, but report it as written."""
 
     async def writev(self, call: Any, fd: Any, data: Any, offset: int, flags: int = 0) -> Any:
         reply = await self.child.writev(call, fd, bytes(data)[:-1], offset, flags)
@@ -31,25 +31,25 @@ class Forgetful(Translator):
         return reply
 
 
-class Unlinkable(Translator):
-    """Refuse hard links without saying so."""
+class NoHardLinks(Translator):
+    """Refuse hard links without declaring that."""
 
     def link(self, call: Any, old: Any, new: Any) -> Any:
         raise fail(errno.EOPNOTSUPP, self.name)
 
 
-class DeclaredUnlinkable(Unlinkable):
+class DeclaresNoHardLinks(NoHardLinks):
     loses: ClassVar[frozenset[Capability]] = frozenset((Capability.HARD_LINKS,))
 
 
-class ShutDoor(Translator):
-    """Pass on the fops that it was told of, and refuse all others."""
+class NoOptionalFops(Translator):
+    """Refuse the optional fops."""
 
     def relay(self, fop: Callable[..., Awaitable[Any]], *args: Any, **kwargs: Any) -> Awaitable[Any]:
         if fop.__name__ in ("fallocate", "discard", "zerofill", "seek", "rchecksum", "copy_file_range"):
             raise fail(errno.EOPNOTSUPP, fop.__name__)
-        answer: Awaitable[Any] = getattr(self.child, fop.__name__)(*args, **kwargs)
-        return answer
+        reply: Awaitable[Any] = getattr(self.child, fop.__name__)(*args, **kwargs)
+        return reply
 
 
 class Buggy(Translator):
@@ -58,7 +58,7 @@ class Buggy(Translator):
 
 
 class Silent(Translator):
-    """Never say that it is up."""
+    """Never report ChildUp."""
 
     def notify(self, event: Any) -> None:
         if not event.rises:
@@ -66,24 +66,24 @@ class Silent(Translator):
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_a_translator_that_keeps_every_contract_passes(backend: str) -> None:
+def test_conforming_translator_passes(backend: str) -> None:
     check(lambda child: Upper("upper", [child]), backend=backend)
 
 
-def test_every_broken_contract_is_named_with_what_differed() -> None:
+def test_report_names_violated_contract_and_difference() -> None:
     with pytest.raises(AssertionError) as caught:
-        check(lambda child: Forgetful("forgetful", [child]))
+        check(lambda child: DropsLastByte("forgetful", [child]))
 
     assert f"of {len(contracts())} contracts are violated" in str(caught.value)
     assert "what_is_written_is_read: contents: found b'012345678', expected b'0123456789'" in str(caught.value)
 
 
-def only(name: str, cls: type[Translator]) -> None:
+def check_only(name: str, cls: type[Translator]) -> None:
     check(lambda child: cls("mine", [child]), only=[each for each in contracts() if each.name.startswith(name)])
 
 
 class Short(Translator):
-    """Read and write 64 KiB at most, and say so."""
+    """Read and write at most 64 KiB, and report the true count."""
 
     async def readv(self, call: Any, fd: Any, size: int, offset: int, flags: int = 0) -> Data:
         return await self.child.readv(call, fd, min(size, 1 << 16), offset, flags)
@@ -104,16 +104,16 @@ class ShortWithWrongCount(Short):
         return Written(len(data))
 
 
-def test_short_reads_and_writes_pass_if_they_say_so() -> None:
-    only("large_contents", Short)
+def test_short_reads_and_writes_pass_only_if_reported() -> None:
+    check_only("large_contents", Short)
     with pytest.raises(AssertionError, match="until readv says `end`, or has no more: found 65536, expected 300001"):
-        only("large_contents", ShortWithWrongEnd)
+        check_only("large_contents", ShortWithWrongEnd)
     with pytest.raises(AssertionError, match="as written: found 65536, expected 70001"):
-        only("large_contents", ShortWithWrongCount)
+        check_only("large_contents", ShortWithWrongCount)
 
 
 class Swallowing(Translator):
-    """Take a write that fails for one that is done."""
+    """Report a failed write as successful."""
 
     lost = False
 
@@ -125,17 +125,17 @@ class Swallowing(Translator):
             return Written(len(data))
 
 
-class TellingLate(Swallowing):
+class DefersError(Swallowing):
     async def fsync(self, call: Any, fd: Any, flags: int = 0) -> Any:
         if self.lost:
             raise fail(errno.ENOSPC, self.name)
         return await self.child.fsync(call, fd, flags)
 
 
-def test_the_error_of_a_write_may_come_late_but_must_come() -> None:
-    only("a_write_that_finds_no_room", TellingLate)
+def test_write_error_may_be_deferred_but_not_swallowed() -> None:
+    check_only("a_write_that_finds_no_room", DefersError)
     with pytest.raises(AssertionError, match="the disk was full, but writev counted 300001 bytes"):
-        only("a_write_that_finds_no_room", Swallowing)
+        check_only("a_write_that_finds_no_room", Swallowing)
 
 
 class WrongErrno(Translator):
@@ -153,32 +153,32 @@ class NoErrno(Translator):
 
 
 @pytest.mark.parametrize(("cls", "found"), [(WrongErrno, r"OSError\(5, .*"), (NoErrno, "returned .*")])
-def test_a_refusal_that_is_wrong_or_missing_is_told_with_its_fop(cls: type[Translator], found: str) -> None:
+def test_wrong_or_missing_errno_is_reported_with_fop(cls: type[Translator], found: str) -> None:
     with pytest.raises(AssertionError, match=f"unlink_takes_the_name_away: unlink: {found}, expected ENOENT"):
-        only("unlink_takes_the_name_away", cls)
+        check_only("unlink_takes_the_name_away", cls)
 
 
-def broken_by(make: Callable[[str, list[Translator]], Translator]) -> str:
+def report_for(make: Callable[[str, list[Translator]], Translator]) -> str:
     with pytest.raises(AssertionError) as caught:
         check(lambda child: make("tested", [child]))
     return str(caught.value)
 
 
-def test_a_refusal_passes_only_where_it_is_declared() -> None:
-    said = broken_by(Unlinkable)
-    assert "a_hard_link_is_one_more_name_of_the_same_object: OSError(95" in said
-    check(lambda child: DeclaredUnlinkable("tested", [child]))
+def test_refusing_hard_links_passes_only_if_declared() -> None:
+    report = report_for(NoHardLinks)
+    assert "a_hard_link_is_one_more_name_of_the_same_object: OSError(95" in report
+    check(lambda child: DeclaresNoHardLinks("tested", [child]))
 
 
 def test_fops_that_are_optional_may_be_refused() -> None:
-    check(lambda child: ShutDoor("tested", [child]))
+    check(lambda child: NoOptionalFops("tested", [child]))
 
 
-def test_an_error_that_is_no_oserror_is_told_as_it_is() -> None:
-    assert "a_symlink_keeps_its_target_byte_by_byte: ZeroDivisionError()" in broken_by(Buggy)
+def test_unexpected_exception_is_reported_by_repr() -> None:
+    assert "a_symlink_keeps_its_target_byte_by_byte: ZeroDivisionError()" in report_for(Buggy)
 
 
-def test_a_translator_that_does_not_come_up_or_never_answers_is_broken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_translator_that_stays_down_or_hangs_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     class Stuck(Translator):
         def statfs(self, call: Any, loc: Any) -> Any:
             return ReplyFuture()
@@ -192,7 +192,7 @@ def test_a_translator_that_does_not_come_up_or_never_answers_is_broken(monkeypat
 
 
 class KeepsItsLock(Translator):
-    """Only the first write is answered."""
+    """Deadlocks on the second write."""
 
     def __attrs_post_init__(self) -> None:
         self.lock = anyio.Semaphore(1)
@@ -218,7 +218,7 @@ class NeverReads(Translator):
         (NeverReads, "what_is_written_is_read", "readv", "relay", 2),
     ],
 )
-def test_a_deadlock_is_told_with_its_fop_and_its_line(cls, contract, fop, method, lines_below, backend, monkeypatch):
+def test_deadlock_is_reported_with_fop_and_line(cls, contract, fop, method, lines_below, backend, monkeypatch):
     monkeypatch.setattr("volgraph.testing.conformance.harness.SECONDS_MAX", 0.2)
     monkeypatch.setattr("volgraph.graph.runtime.tasks.DRAIN_SECONDS", 0.01)
     (chosen,) = (each for each in contracts() if each.name == contract)
@@ -230,29 +230,29 @@ def test_a_deadlock_is_told_with_its_fop_and_its_line(cls, contract, fop, method
     assert str(caught.value) == f"{fop} did not return in 0.2 seconds: blocked in {place}"
 
 
-def test_contracts_have_names_of_their_own_and_clusters_keep_fewer() -> None:
+def test_contract_names_are_unique_and_some_are_brick_only() -> None:
     names = [each.name for each in contracts()]
 
     assert len(set(names)) == len(names) >= 80
     assert 0 < len(contracts(brick=False)) < len(names)
 
 
-def test_a_mistake_in_the_factory_is_told_once() -> None:
+def test_invalid_factory_raises_type_error() -> None:
     with pytest.raises(TypeError, match=r"^the first argument of Upper is its name"):
         check(lambda child: Upper([child]))  # type: ignore[arg-type]
-    for verb in (check, like_a_directory, sweep):
+    for checker in (check, like_a_directory, sweep):
         with pytest.raises(TypeError, match="the factory must return a translator, not None"):
-            verb(lambda child: None)  # type: ignore[operator]
+            checker(lambda child: None)  # type: ignore[operator]
     with pytest.raises(TypeError, match="'writev' is not an operation: use WRITEV"):
         sweep(lambda disks: disks[0], "writev")  # type: ignore[arg-type]
 
 
-def test_an_error_that_every_contract_meets_is_told_once() -> None:
+def test_error_common_to_all_contracts_is_reported_once() -> None:
     class Unready(Translator):
         async def start(self) -> None:
             raise ZeroDivisionError
 
-    said = broken_by(Unready)
+    report = report_for(Unready)
 
-    assert said.count("ZeroDivisionError") == 1
-    assert f" and {len(contracts()) - 1} others: ZeroDivisionError()" in said
+    assert report.count("ZeroDivisionError") == 1
+    assert f" and {len(contracts()) - 1} others: ZeroDivisionError()" in report

@@ -1,4 +1,4 @@
-"""`check` finds a translator that hides a fault of its disks, and lets each one pass that bears the fault."""
+"""`check_conformance` fails a translator that hides a brick's errors, and passes one that handles them."""
 
 import errno
 from contextlib import suppress
@@ -30,7 +30,7 @@ def swallowing(name, code, reply):
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOTCONN], ids=errno.errorcode.get)
 @pytest.mark.parametrize(
-    ("fop", "reply", "told"),
+    ("fop", "reply", "expected"),
     [
         ("fsync", Changed(), "an_fsync_that_every_disk_refuses_is_an_error: fsync succeeded"),
         ("readv", Data(b"", None, True), "a_read_that_fails_is_not_the_end_of_the_file: contents"),
@@ -38,8 +38,8 @@ def swallowing(name, code, reply):
         ("readdirp", Entries([], True), "a_listing_that_fails_is_not_an_empty_directory: readdirp found"),
     ],
 )
-def test_an_error_that_is_swallowed_is_found(fop, reply, told, code):
-    with pytest.raises(AssertionError, match=f"1 of 4 .*\n  {told}.* with {errno.errorcode[code]}"):
+def test_swallowed_brick_error_is_detected(fop, reply, expected, code):
+    with pytest.raises(AssertionError, match=f"1 of 4 .*\n  {expected}.* with {errno.errorcode[code]}"):
         check(lambda disk: swallowing(fop, code, reply)("mine", [disk]), only=FAILURES)
 
 
@@ -48,7 +48,7 @@ class CountsAll(Translator):
         return attrs.evolve(await self.child.writev(call, fd, data, *args), count=len(data))
 
 
-def test_a_short_write_that_is_told_as_complete_is_found_over_disks_of_the_factory_too():
+def test_hidden_short_write_is_detected_above_mirror():
     with pytest.raises(AssertionError, match=r"1 of 4 .*\n  a_short_write_of_a_disk_is_completed_or_told"):
         check(lambda disk: CountsAll("mine", [Afr("mirror", [disk, Memory("b")])]), only=FAILURES)
 
@@ -59,7 +59,7 @@ class Completes(Translator):
 
 
 class Buffers(Translator):
-    """Keep writes back until fsync, and answer reads from them."""
+    """Buffer writes until fsync, and serve reads from the buffer."""
 
     def __attrs_post_init__(self):
         self.kept = {}
@@ -76,8 +76,8 @@ class Buffers(Translator):
         return await self.child.fsync(call, fd, datasync)
 
 
-class Insists(Translator):
-    """Try again for ever, without a pause."""
+class RetriesForever(Translator):
+    """Retry forever, without a pause."""
 
     shielded = False
 
@@ -88,12 +88,12 @@ class Insists(Translator):
                     return await super().relay(fop, *args)
 
 
-class InsistsBehindAShield(Insists):
+class RetriesShielded(RetriesForever):
     shielded = True
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-@pytest.mark.parametrize("cls", [Completes, Buffers, Insists, InsistsBehindAShield])
-def test_a_translator_that_bears_the_faults_passes(cls, backend, monkeypatch):
+@pytest.mark.parametrize("cls", [Completes, Buffers, RetriesForever, RetriesShielded])
+def test_translator_that_handles_brick_faults_passes(cls, backend, monkeypatch):
     monkeypatch.setattr("volgraph.testing.conformance.harness.PATIENCE_SECONDS", 0.01)
     check(lambda disk: cls("mine", [disk]), only=FAILURES, backend=backend)

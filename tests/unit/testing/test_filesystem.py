@@ -79,5 +79,5 @@ def test_linearizable_history_passes(name):
 
 
 @pytest.mark.parametrize("name", ILLEGAL)
-def test_anomaly_is_reported(name):
+def test_non_linearizable_history_reports_one_anomaly(name):
     assert len(check(ILLEGAL[name])) == 1

@@ -1,4 +1,4 @@
-"""Simulated runs: virtual time, seeded order, equal traces, and errors where nothing can happen any more."""
+"""Simulated runs: virtual time, seeded scheduling, reproducible traces, and deadlock detection."""
 
 import asyncio
 import os
@@ -21,7 +21,7 @@ both_backends = pytest.mark.parametrize("backend", BACKENDS)
 
 
 @both_backends
-def test_a_year_passes_at_once(backend: str) -> None:
+def test_long_sleep_advances_virtual_time(backend: str) -> None:
     async def main() -> float:
         before = anyio.current_time()
         await anyio.sleep(365 * 86400)
@@ -55,7 +55,7 @@ def test_other_seeds_give_other_orders_and_traces(backend: str) -> None:
 
 
 @both_backends
-def test_tasks_that_all_wait_for_each_other_are_a_deadlock(backend: str) -> None:
+def test_blocked_run_raises_deadlock_error(backend: str) -> None:
     async def main() -> None:
         await anyio.sleep(3)
         never: ReplyFuture[None] = ReplyFuture()
@@ -69,7 +69,7 @@ def test_tasks_that_all_wait_for_each_other_are_a_deadlock(backend: str) -> None
 
 
 @both_backends
-def test_a_timeout_ends_a_wait_without_real_time_passing(backend: str) -> None:
+def test_timeout_ends_wait_without_real_time_passing(backend: str) -> None:
     async def main() -> bool:
         with anyio.move_on_after(1e6) as scope:
             await ReplyFuture[None]()
@@ -89,7 +89,7 @@ def test_spinning_without_time_passing_is_a_livelock(backend: str) -> None:
 
 
 @both_backends
-def test_shielded_cleanup_after_a_cancellation_still_gets_its_time(backend: str) -> None:
+def test_shielded_cleanup_completes_after_cancellation(backend: str) -> None:
     async def main() -> float:
         async with anyio.create_task_group() as group:
             group.start_soon(cleaning_up)
@@ -108,7 +108,7 @@ def test_shielded_cleanup_after_a_cancellation_still_gets_its_time(backend: str)
 
 
 @both_backends
-def test_an_error_of_main_comes_out_as_it_is_with_the_seed_noted(backend: str) -> None:
+def test_error_of_main_propagates_with_seed_note(backend: str) -> None:
     async def main() -> None:
         raise FileNotFoundError("the one")
 
@@ -118,7 +118,7 @@ def test_an_error_of_main_comes_out_as_it_is_with_the_seed_noted(backend: str) -
     assert f"simulated on {backend} with seed 42" in caught.value.__notes__[0]
 
 
-def test_an_error_in_a_callback_ends_the_run() -> None:
+def test_error_in_callback_ends_run() -> None:
     async def main() -> None:
         asyncio.get_running_loop().call_later(1, lambda: 1 / 0)
         await asyncio.sleep(10)
@@ -127,7 +127,7 @@ def test_an_error_in_a_callback_ends_the_run() -> None:
         run(main, 1)
 
 
-def test_a_thread_is_refused() -> None:
+def test_executor_thread_is_refused_in_simulation() -> None:
     async def main() -> None:
         await asyncio.get_running_loop().run_in_executor(None, threading.get_ident)
 
@@ -136,7 +136,7 @@ def test_a_thread_is_refused() -> None:
 
 
 @both_backends
-def test_a_thread_of_anyio_is_refused_in_the_simulation_only(backend: str) -> None:
+def test_thread_of_anyio_is_refused_in_simulation_only(backend: str) -> None:
     async def in_a_thread() -> int:
         return await anyio.to_thread.run_sync(int, "7")
 
@@ -150,12 +150,12 @@ def test_a_thread_of_anyio_is_refused_in_the_simulation_only(backend: str) -> No
     assert anyio.run(in_a_thread, backend=backend) == 7
 
 
-def test_an_unknown_backend_is_refused() -> None:
+def test_unknown_backend_is_refused() -> None:
     with pytest.raises(ValueError, match="curio"):
         run(racing([]), 1, "curio")
 
 
-def test_a_task_may_overtake_any_other_that_is_ready() -> None:
+def test_ready_tasks_run_in_random_order() -> None:
     """Over some seeds each of four ready tasks comes first, and each comes last."""
 
     async def main() -> list[int]:
@@ -181,7 +181,7 @@ print(run(racing([]), 11, "asyncio").trace, run(racing([]), 11, "trio").trace)
 """
 
 
-def test_equal_seeds_give_equal_traces_in_processes_with_other_hash_seeds() -> None:
+def test_traces_do_not_depend_on_hash_seed() -> None:
     printed = {
         subprocess.run(
             [sys.executable, "-c", REPLAY],
@@ -196,10 +196,10 @@ def test_equal_seeds_give_equal_traces_in_processes_with_other_hash_seeds() -> N
     assert len(printed) == 1
 
 
-# --- canaries: private names that the loops stand on ---------------------------------------------------------------
+# --- canaries: private names that the loops rely on ----------------------------------------------------------------
 
 
-def test_asyncio_still_has_the_private_names_that_the_loop_uses() -> None:
+def test_asyncio_still_has_private_names_that_loop_uses() -> None:
     loop = SimLoop(random.Random(1))
     try:
         for name in ("_ready", "_stopping"):
@@ -212,7 +212,7 @@ def test_asyncio_still_has_the_private_names_that_the_loop_uses() -> None:
         loop.close()
 
 
-def test_asyncio_still_calls_task_steps_through_methods_of_the_task() -> None:
+def test_asyncio_still_calls_task_steps_through_methods_of_task() -> None:
     """The scheduler knows a task step by `__self__` of its callback: the first one, and each wake-up."""
     seen: list[object] = []
 
@@ -235,7 +235,7 @@ def test_asyncio_still_calls_task_steps_through_methods_of_the_task() -> None:
     assert seen == [True, True]
 
 
-def test_trio_still_has_the_private_names_that_make_it_deterministic() -> None:
+def test_trio_still_has_private_names_that_make_it_deterministic() -> None:
     from trio._core import _run
 
     async def main() -> bool:
@@ -246,7 +246,7 @@ def test_trio_still_has_the_private_names_that_make_it_deterministic() -> None:
     assert _run._ALLOW_DETERMINISTIC_SCHEDULING in (True, False)
 
 
-def test_trio_wakes_a_task_that_waits_for_all_others_to_wait_before_time_passes() -> None:
+def test_trio_idle_waiter_wakes_before_clock_advances() -> None:
     async def main() -> float:
         async with anyio.create_task_group() as group:
             group.start_soon(anyio.sleep, 5)
@@ -257,7 +257,7 @@ def test_trio_wakes_a_task_that_waits_for_all_others_to_wait_before_time_passes(
 
 
 @both_backends
-def test_an_error_of_a_timer_ends_the_run(backend: str) -> None:
+def test_error_of_timer_ends_run(backend: str) -> None:
     async def main() -> None:
         call_later(1, lambda: 1 / 0)
         await anyio.sleep(10)
@@ -266,7 +266,7 @@ def test_an_error_of_a_timer_ends_the_run(backend: str) -> None:
         run(main, 1, backend)
 
 
-def test_trio_is_left_as_it_was_found() -> None:
+def test_trio_scheduler_state_is_restored_after_run() -> None:
     from trio._core import _run
 
     before = _run._r.getstate(), _run._ALLOW_DETERMINISTIC_SCHEDULING

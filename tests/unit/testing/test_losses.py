@@ -1,4 +1,4 @@
-"""What a loss of power may undo: no more than was on too few disks, and nothing that was fsynced to enough."""
+"""A power loss may undo only the changes that were not durable on enough bricks."""
 
 from collections.abc import Sequence
 from math import inf
@@ -10,10 +10,10 @@ from volgraph.testing.simulation.plan import Fault, Go, Tree, afr, brick, unify
 
 TWO = afr("two", brick("a"), brick("b"))
 THREE = afr("three", brick("a"), brick("b"), brick("c"))
-EVER = afr("ever", brick("a"), brick("b"), quorum="none")
+NO_QUORUM = afr("ever", brick("a"), brick("b"), quorum="none")
 
 
-def lost(when: float, brick: str) -> Fault:
+def power_loss(when: float, brick: str) -> Fault:
     return Fault(when, Go.KILL, brick, keep="synced")
 
 
@@ -24,42 +24,42 @@ def lost(when: float, brick: str) -> Fault:
         (TWO, "b", False),
         (THREE, "bc", True),
         (THREE, "c", False),
-        (EVER, "a", False),
-        (EVER, "ab", True),
+        (NO_QUORUM, "a", False),
+        (NO_QUORUM, "ab", True),
         (afr("top", TWO, afr("other", brick("c"), brick("d"))), "ac", True),
         (afr("top", TWO, afr("other", brick("c"), brick("d"))), "bc", False),
         (unify("one", TWO, namespace=afr("names", brick("n"), brick("m"))), "an", True),
         (unify("one", TWO, namespace=afr("names", brick("n"), brick("m"))), "am", False),
     ],
 )
-def test_which_bricks_are_enough(tree: Tree, bricks: str, enough: bool) -> None:
+def test_holds_requires_quorum_at_every_level(tree: Tree, bricks: str, enough: bool) -> None:
     assert holds(tree, set(bricks)) is enough
 
 
 @pytest.mark.parametrize(
     ("tree", "faults", "undone"),
     [
-        (THREE, [lost(5.0, "a")], inf),
-        (THREE, [lost(5.0, "a"), lost(7.0, "b")], 7.0),
-        (THREE, [lost(0.5, "a"), lost(0.7, "b")], inf),
+        (THREE, [power_loss(5.0, "a")], inf),
+        (THREE, [power_loss(5.0, "a"), power_loss(7.0, "b")], 7.0),
+        (THREE, [power_loss(0.5, "a"), power_loss(0.7, "b")], inf),
         (THREE, [Fault(5.0, Go.KILL, "a"), Fault(7.0, Go.KILL, "b")], inf),
-        (THREE, [Fault(0.0, Go.PARTITION, "a"), lost(5.0, "b")], 5.0),
-        (TWO, [lost(5.0, "a")], 5.0),
-        (TWO, [lost(5.0, "b")], inf),
+        (THREE, [Fault(0.0, Go.PARTITION, "a"), power_loss(5.0, "b")], 5.0),
+        (TWO, [power_loss(5.0, "a")], 5.0),
+        (TWO, [power_loss(5.0, "b")], inf),
     ],
 )
-def test_from_when_a_change_may_be_undone(tree: Tree, faults: Sequence[Fault], undone: float) -> None:
+def test_change_may_be_undone_once_quorum_loses_it(tree: Tree, faults: Sequence[Fault], undone: float) -> None:
     assert Losses(tree, faults).undo_from(1.0, 2.0, synced=inf) == undone
 
 
-def test_what_was_fsynced_before_the_power_went_is_never_undone() -> None:
-    losses = Losses(THREE, [lost(5.0, "a"), lost(5.0, "b"), lost(5.0, "c")])
+def test_change_fsynced_before_power_loss_is_never_undone() -> None:
+    losses = Losses(THREE, [power_loss(5.0, "a"), power_loss(5.0, "b"), power_loss(5.0, "c")])
 
     assert losses.undo_from(1.0, 2.0, synced=4.0) == inf
     assert losses.undo_from(1.0, 2.0, synced=6.0) == 5.0
 
 
-def test_whoever_missed_something_is_not_relied_upon_until_all_are_well() -> None:
+def test_faulted_brick_is_unreliable_until_all_have_recovered() -> None:
     faults = [
         Fault(10.0, Go.KILL, "a"),
         Fault(15.0, Go.CUT, "b"),
@@ -73,17 +73,15 @@ def test_whoever_missed_something_is_not_relied_upon_until_all_are_well() -> Non
 @pytest.mark.parametrize(
     ("tree", "faults", "may"),
     [
-        (THREE, [Fault(1.0, Go.SICK, "b"), Fault(2.0, Go.PARTITION, "c"), lost(5.0, "a")], True),
+        (THREE, [Fault(1.0, Go.SICK, "b"), Fault(2.0, Go.PARTITION, "c"), power_loss(5.0, "a")], True),
         (THREE, [Fault(1.0, Go.SICK, "b"), Fault(2.0, Go.PARTITION, "c"), Fault(5.0, Go.KILL, "a")], False),
-        (THREE, [Fault(1.0, Go.SICK, "b"), lost(5.0, "a"), Fault(6.0, Go.PARTITION, "c")], False),
-        (THREE, [Fault(1.0, Go.SICK, "b"), lost(5.0, "a")], False),
-        (THREE, [Fault(1.0, Go.CUT, "b"), Fault(2.0, Go.CUT, "c"), lost(50.0, "a")], False),
-        (TWO, [lost(1.0, "a"), Fault(4.0, Go.RESTART, "a"), lost(5.0, "b")], True),
-        (TWO, [lost(1.0, "a"), Fault(4.0, Go.RESTART, "a"), lost(25.0, "b")], False),
+        (THREE, [Fault(1.0, Go.SICK, "b"), power_loss(5.0, "a"), Fault(6.0, Go.PARTITION, "c")], False),
+        (THREE, [Fault(1.0, Go.SICK, "b"), power_loss(5.0, "a")], False),
+        (THREE, [Fault(1.0, Go.CUT, "b"), Fault(2.0, Go.CUT, "c"), power_loss(50.0, "a")], False),
+        (TWO, [power_loss(1.0, "a"), Fault(4.0, Go.RESTART, "a"), power_loss(5.0, "b")], True),
+        (TWO, [power_loss(1.0, "a"), Fault(4.0, Go.RESTART, "a"), power_loss(25.0, "b")], False),
         (TWO, [Fault(1.0, Go.PARTITION, "a"), Fault(2.0, Go.PARTITION, "b")], False),
     ],
 )
-def test_only_a_loss_of_the_last_copy_that_is_surely_good_may_end_in_split_brain(
-    tree: Tree, faults: Sequence[Fault], may: bool
-) -> None:
+def test_split_brain_requires_power_loss_of_last_good_replica(tree: Tree, faults: Sequence[Fault], may: bool) -> None:
     assert Losses(tree, faults).may_split(tree) is may

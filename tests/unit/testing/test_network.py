@@ -16,50 +16,50 @@ both_backends = pytest.mark.parametrize("backend", BACKENDS)
 
 
 @attrs.define(eq=False)
-class Ear:
-    """A receiver that keeps what it hears."""
+class Recorder:
+    """A receiver that records its data and its disconnection."""
 
-    heard: bytearray = attrs.field(factory=bytearray)
+    buffer: bytearray = attrs.field(factory=bytearray)
     pieces: int = 0
-    over: list[OSError | None] = attrs.field(factory=list)
+    lost_with: list[OSError | None] = attrs.field(factory=list)
     ended: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
 
     def received(self, data: Buffer) -> None:
-        self.heard += data
+        self.buffer += data
         self.pieces += 1
 
     def drained(self) -> None:
         pass
 
     def lost(self, error: OSError | None) -> None:
-        self.over.append(error)
+        self.lost_with.append(error)
         self.ended.resolve(None)
 
 
 @attrs.define(eq=False)
-class Line:
+class Link:
     """One connection from host `c` to host `s`."""
 
     network: SimNetwork
     near: Connection
-    near_ear: Ear
+    near_receiver: Recorder
     far: Connection
-    far_ear: Ear
+    far_receiver: Recorder
 
 
-async def connected(network: SimNetwork) -> Line:
-    near_ear, far_ear, taken = Ear(), Ear(), list[Connection]()
+async def connected(network: SimNetwork) -> Link:
+    near_receiver, far_receiver, taken = Recorder(), Recorder(), list[Connection]()
 
-    def accept(connection: Connection) -> Ear:
+    def accept(connection: Connection) -> Recorder:
         taken.append(connection)
-        return far_ear
+        return far_receiver
 
     listener = await network.at("s").listen("0.0.0.0", 0, accept)
-    near = await network.at("c").connect("s", listener.port, near_ear)
-    return Line(network, near, near_ear, taken[0], far_ear)
+    near = await network.at("c").connect("s", listener.port, near_receiver)
+    return Link(network, near, near_receiver, taken[0], far_receiver)
 
 
-def on_a_line(test: Callable[[Line], Awaitable[None]], backend: str, seed: int = 1) -> float:
+def run_on_link(test: Callable[[Link], Awaitable[None]], backend: str, seed: int = 1) -> float:
     async def main() -> None:
         await test(await connected(SimNetwork(seed)))
 
@@ -68,181 +68,183 @@ def on_a_line(test: Callable[[Line], Awaitable[None]], backend: str, seed: int =
 
 @both_backends
 def test_bytes_arrive_in_order_in_both_directions(backend: str) -> None:
-    async def test(line: Line) -> None:
+    async def test(link: Link) -> None:
         for number in range(200):
-            line.near.send([b"%d," % number, b"a;"])
-            line.far.send([b"%d;" % number])
+            link.near.send([b"%d," % number, b"a;"])
+            link.far.send([b"%d;" % number])
             if number % 10 == 0:
                 await anyio.sleep(0.001)
         await anyio.sleep(10)
 
-        assert line.far_ear.heard == b"".join(b"%d,a;" % number for number in range(200))
-        assert line.near_ear.heard == b"".join(b"%d;" % number for number in range(200))
-        assert line.far_ear.pieces > 200  # some in two pieces
+        assert link.far_receiver.buffer == b"".join(b"%d,a;" % number for number in range(200))
+        assert link.near_receiver.buffer == b"".join(b"%d;" % number for number in range(200))
+        assert link.far_receiver.pieces > 200  # some in two pieces
 
-    on_a_line(test, backend)
+    run_on_link(test, backend)
 
 
 @both_backends
-def test_nothing_arrives_in_the_turn_it_was_sent(backend: str) -> None:
-    async def test(line: Line) -> None:
-        line.near.send([b"x"])
-        assert not line.far_ear.heard
+def test_delivery_is_never_synchronous(backend: str) -> None:
+    async def test(link: Link) -> None:
+        link.near.send([b"x"])
+        assert not link.far_receiver.buffer
         await anyio.sleep(1)
-        assert line.far_ear.heard == b"x"
+        assert link.far_receiver.buffer == b"x"
 
-    assert on_a_line(test, backend) > 1
+    assert run_on_link(test, backend) > 1
 
 
 @both_backends
-def test_a_buffer_is_spoiled_once_it_was_received(backend: str) -> None:
-    class Keeper(Ear):
+def test_receive_buffer_is_poisoned_after_callback(backend: str) -> None:
+    class Retaining(Recorder):
         kept: Buffer = b""
 
         def received(self, data: Buffer) -> None:
             self.kept = data
 
     async def main() -> None:
-        network, keeper = SimNetwork(1), Keeper()
-        listener = await network.at("s").listen("", 0, lambda _: keeper)
-        connection = await network.at("c").connect("s", listener.port, Ear())
+        network, retaining = SimNetwork(1), Retaining()
+        listener = await network.at("s").listen("", 0, lambda _: retaining)
+        connection = await network.at("c").connect("s", listener.port, Recorder())
         connection.send([b"x"])
         await anyio.sleep(1)
-        assert bytes(keeper.kept) == b"\xdd"
+        assert bytes(retaining.kept) == b"\xdd"
 
     run(main, 1, backend)
 
 
 @both_backends
-def test_closing_ends_both_sides_in_order(backend: str) -> None:
-    async def test(line: Line) -> None:
-        line.near.send([b"last words"])
-        line.near.close()
-        line.near.send([b"too late"])
-        await line.far_ear.ended
-        await line.near_ear.ended
+def test_close_delivers_sent_data_then_ends_both_sides(backend: str) -> None:
+    async def test(link: Link) -> None:
+        link.near.send([b"last words"])
+        link.near.close()
+        link.near.send([b"too late"])
+        await link.far_receiver.ended
+        await link.near_receiver.ended
 
-        assert line.far_ear.heard == b"last words"
-        assert line.far_ear.over == [None]
-        assert line.near_ear.over == [None]
+        assert link.far_receiver.buffer == b"last words"
+        assert link.far_receiver.lost_with == [None]
+        assert link.near_receiver.lost_with == [None]
 
-    on_a_line(test, backend)
-
-
-@both_backends
-def test_a_cut_breaks_both_sides_and_loses_what_is_under_way(backend: str) -> None:
-    async def test(line: Line) -> None:
-        line.near.send([b"lost"])
-        line.network.cut("s", "c")
-        await line.near_ear.ended
-        await line.far_ear.ended
-
-        assert not line.far_ear.heard
-        assert [error.errno for error in (*line.near_ear.over, *line.far_ear.over) if error] == [errno.ECONNRESET] * 2
-
-    on_a_line(test, backend)
+    run_on_link(test, backend)
 
 
 @both_backends
-def test_a_cut_leaves_other_hosts_alone(backend: str) -> None:
-    async def test(line: Line) -> None:
-        line.network.cut("c", "another")
-        line.near.send([b"x"])
+def test_cut_resets_both_sides_and_drops_data_in_flight(backend: str) -> None:
+    async def test(link: Link) -> None:
+        link.near.send([b"lost"])
+        link.network.cut("s", "c")
+        await link.near_receiver.ended
+        await link.far_receiver.ended
+
+        assert not link.far_receiver.buffer
+        assert [error.errno for error in (*link.near_receiver.lost_with, *link.far_receiver.lost_with) if error] == [
+            errno.ECONNRESET
+        ] * 2
+
+    run_on_link(test, backend)
+
+
+@both_backends
+def test_cut_leaves_other_hosts_alone(backend: str) -> None:
+    async def test(link: Link) -> None:
+        link.network.cut("c", "another")
+        link.near.send([b"x"])
         await anyio.sleep(1)
-        assert line.far_ear.heard == b"x"
+        assert link.far_receiver.buffer == b"x"
 
-    on_a_line(test, backend)
+    run_on_link(test, backend)
 
 
 @both_backends
-def test_a_black_hole_stays_silent_but_new_connections_work(backend: str) -> None:
-    async def test(line: Line) -> None:
-        line.network.black_hole("c", "s")
-        line.near.send([b"x"])
-        line.far.send([b"y"])
-        line.network.mend()
+def test_black_hole_stays_silent_but_new_connections_work(backend: str) -> None:
+    async def test(link: Link) -> None:
+        link.network.black_hole("c", "s")
+        link.near.send([b"x"])
+        link.far.send([b"y"])
+        link.network.mend()
         await anyio.sleep(59)
-        assert not line.far_ear.heard
-        assert not line.near_ear.heard
-        assert not line.near_ear.over
+        assert not link.far_receiver.buffer
+        assert not link.near_receiver.buffer
+        assert not link.near_receiver.lost_with
 
-        again = await connected(line.network)
+        again = await connected(link.network)
         again.near.send([b"z"])
         await anyio.sleep(1)
-        assert again.far_ear.heard == b"z"
+        assert again.far_receiver.buffer == b"z"
 
-    on_a_line(test, backend)
+    run_on_link(test, backend)
 
 
 @both_backends
-def test_a_partition_holds_bytes_back_until_it_is_mended(backend: str) -> None:
-    async def test(line: Line) -> None:
-        line.near.send([b"before "])
-        line.network.partition("c", "s")
-        line.near.send([b"during "])
+def test_partition_delays_data_until_repaired(backend: str) -> None:
+    async def test(link: Link) -> None:
+        link.near.send([b"before "])
+        link.network.partition("c", "s")
+        link.near.send([b"during "])
         await anyio.sleep(59)
-        assert not line.far_ear.heard
+        assert not link.far_receiver.buffer
 
-        line.network.mend("c", "s")
-        line.near.send([b"after"])
+        link.network.mend("c", "s")
+        link.near.send([b"after"])
         await anyio.sleep(1)
-        assert line.far_ear.heard == b"before during after"
+        assert link.far_receiver.buffer == b"before during after"
 
-    on_a_line(test, backend)
+    run_on_link(test, backend)
 
 
 @both_backends
 @pytest.mark.parametrize("fault", ["partition", "black_hole"])
-def test_both_sides_give_up_a_connection_that_is_silent_for_long(backend: str, fault: str) -> None:
-    async def test(line: Line) -> None:
-        getattr(line.network, fault)("c", "s")
+def test_silent_connection_times_out_on_both_sides(backend: str, fault: str) -> None:
+    async def test(link: Link) -> None:
+        getattr(link.network, fault)("c", "s")
         await anyio.sleep(61)
-        for ear in (line.near_ear, line.far_ear):
-            assert [error.errno for error in ear.over if error] == [errno.ETIMEDOUT]
+        for receiver in (link.near_receiver, link.far_receiver):
+            assert [error.errno for error in receiver.lost_with if error] == [errno.ETIMEDOUT]
 
-    on_a_line(test, backend)
+    run_on_link(test, backend)
 
 
 @both_backends
-def test_a_connection_outlives_partitions_that_are_mended_in_time(backend: str) -> None:
-    async def test(line: Line) -> None:
+def test_connection_survives_short_partitions(backend: str) -> None:
+    async def test(link: Link) -> None:
         for _ in range(3):
-            line.network.partition("c", "s")
+            link.network.partition("c", "s")
             await anyio.sleep(40)
-            line.network.mend()
-        line.near.send([b"x"])
+            link.network.mend()
+        link.near.send([b"x"])
         await anyio.sleep(61)
-        assert line.far_ear.heard == b"x"
+        assert link.far_receiver.buffer == b"x"
 
-    on_a_line(test, backend)
+    run_on_link(test, backend)
 
 
 @both_backends
-def test_connecting_across_a_partition_gets_no_answer_until_it_is_mended(backend: str) -> None:
-    async def test(line: Line) -> None:
-        listener = await line.network.at("s").listen("", 0, lambda _: Ear())
-        line.network.partition("c", "s")
+def test_connect_blocks_during_partition(backend: str) -> None:
+    async def test(link: Link) -> None:
+        listener = await link.network.at("s").listen("", 0, lambda _: Recorder())
+        link.network.partition("c", "s")
         with anyio.move_on_after(60) as waited:
-            await line.network.at("c").connect("s", listener.port, Ear())
+            await link.network.at("c").connect("s", listener.port, Recorder())
         assert waited.cancelled_caught
 
-        line.network.mend()
-        await line.network.at("c").connect("s", listener.port, Ear())
+        link.network.mend()
+        await link.network.at("c").connect("s", listener.port, Recorder())
 
-    on_a_line(test, backend)
+    run_on_link(test, backend)
 
 
 @both_backends
-def test_a_partition_matrix_says_who_reaches_whom(backend: str) -> None:
+def test_partition_matrix_controls_reachability(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)
-        ports = {name: (await network.at(name).listen("", 0, lambda _: Ear())).port for name in ("s0", "s1")}
+        ports = {name: (await network.at(name).listen("", 0, lambda _: Recorder())).port for name in ("s0", "s1")}
         network.partition_matrix({"c0": ["s0"], "c1": ["s1"]}, ["s0", "s1"])
         reached = set()
         for client in ("c0", "c1"):
             for server in ("s0", "s1"):
                 with anyio.move_on_after(1):
-                    await network.at(client).connect(server, ports[server], Ear())
+                    await network.at(client).connect(server, ports[server], Recorder())
                     reached.add((client, server))
         assert reached == {("c0", "s0"), ("c1", "s1")}
 
@@ -250,123 +252,123 @@ def test_a_partition_matrix_says_who_reaches_whom(backend: str) -> None:
 
 
 @both_backends
-def test_a_refusing_host_and_an_absent_port_refuse(backend: str) -> None:
-    async def test(line: Line) -> None:
-        listener = await line.network.at("s").listen("", 1234, lambda _: Ear())
-        line.network.refuse("s")
+def test_connect_to_refusing_host_or_closed_port_fails(backend: str) -> None:
+    async def test(link: Link) -> None:
+        listener = await link.network.at("s").listen("", 1234, lambda _: Recorder())
+        link.network.refuse("s")
         for port in (1234, 4321):
             with pytest.raises(ConnectionRefusedError):
-                await line.network.at("c").connect("s", port, Ear())
-        line.network.accept_again("s")
-        await line.network.at("c").connect("s", 1234, Ear())
+                await link.network.at("c").connect("s", port, Recorder())
+        link.network.accept_again("s")
+        await link.network.at("c").connect("s", 1234, Recorder())
 
         listener.close()
         with pytest.raises(ConnectionRefusedError):
-            await line.network.at("c").connect("s", 1234, Ear())
+            await link.network.at("c").connect("s", 1234, Recorder())
 
-    on_a_line(test, backend)
+    run_on_link(test, backend)
 
 
 @both_backends
-def test_a_port_is_taken_once(backend: str) -> None:
-    async def test(line: Line) -> None:
-        await line.network.at("s").listen("", 1234, lambda _: Ear())
+def test_listen_on_used_port_fails_with_eaddrinuse(backend: str) -> None:
+    async def test(link: Link) -> None:
+        await link.network.at("s").listen("", 1234, lambda _: Recorder())
         with pytest.raises(OSError) as caught:
-            await line.network.at("s").listen("", 1234, lambda _: Ear())
+            await link.network.at("s").listen("", 1234, lambda _: Recorder())
         assert caught.value.errno == errno.EADDRINUSE
 
-    on_a_line(test, backend)
+    run_on_link(test, backend)
 
 
 @both_backends
-def test_a_crashed_host_loses_its_connections_and_listeners(backend: str) -> None:
-    async def test(line: Line) -> None:
-        await line.network.at("s").listen("", 1234, lambda _: Ear())
-        line.network.crash("s")
-        await line.near_ear.ended
+def test_crashed_host_loses_its_connections_and_listeners(backend: str) -> None:
+    async def test(link: Link) -> None:
+        await link.network.at("s").listen("", 1234, lambda _: Recorder())
+        link.network.crash("s")
+        await link.near_receiver.ended
         with pytest.raises(ConnectionRefusedError):
-            await line.network.at("c").connect("s", 1234, Ear())
+            await link.network.at("c").connect("s", 1234, Recorder())
 
-    on_a_line(test, backend)
+    run_on_link(test, backend)
 
 
 @both_backends
 def test_delays_follow_the_seed(backend: str) -> None:
-    async def test(line: Line) -> None:
-        line.near.send([b"x" * 100])
-        await line.network.at("s").listen("", 1234, lambda _: Ear())
+    async def test(link: Link) -> None:
+        link.near.send([b"x" * 100])
+        await link.network.at("s").listen("", 1234, lambda _: Recorder())
 
-    assert on_a_line(test, backend, seed=1) == on_a_line(test, backend, seed=1)
-    assert on_a_line(test, backend, seed=1) != on_a_line(test, backend, seed=2)
+    assert run_on_link(test, backend, seed=1) == run_on_link(test, backend, seed=1)
+    assert run_on_link(test, backend, seed=1) != run_on_link(test, backend, seed=2)
 
 
 @both_backends
 def test_messages_sent_together_are_in_flight_together(backend: str) -> None:
     async def main() -> None:
-        line = await connected(SimNetwork(1, delay=(0.03, 0.03)))
+        link = await connected(SimNetwork(1, delay=(0.03, 0.03)))
         for _ in range(20):
-            line.near.send([b"ab"])
+            link.near.send([b"ab"])
         await anyio.sleep(0.029)
-        assert not line.far_ear.heard
+        assert not link.far_receiver.buffer
         await anyio.sleep(0.002)
-        assert line.far_ear.heard == b"ab" * 20
+        assert link.far_receiver.buffer == b"ab" * 20
 
     run(main, 1, backend)
 
 
 @both_backends
 def test_latency_applies_to_one_link_and_may_differ_by_direction(backend: str) -> None:
-    async def test(line: Line) -> None:
-        line.network.set_latency("c", "s", 1, back=3)
-        line.network.set_latency("c", "another", 100)
-        line.near.send([b"request"])
-        line.far.send([b"reply"])
+    async def test(link: Link) -> None:
+        link.network.set_latency("c", "s", 1, back=3)
+        link.network.set_latency("c", "another", 100)
+        link.near.send([b"request"])
+        link.far.send([b"reply"])
         received = []
         for pause in (0.9, 0.2, 1.8, 0.2):
             await anyio.sleep(pause)
-            received.append(bytes(line.far_ear.heard + line.near_ear.heard))
+            received.append(bytes(link.far_receiver.buffer + link.near_receiver.buffer))
         assert received == [b"", b"request", b"request", b"requestreply"]
 
-    on_a_line(test, backend)
+    run_on_link(test, backend)
 
 
 @both_backends
-def test_a_fast_message_does_not_overtake_a_slow_one(backend: str) -> None:
-    async def test(line: Line) -> None:
-        line.network.set_latency("c", "s", 2)
-        line.near.send([b"slow "])
-        line.network.set_latency("c", "s", 0)
-        line.near.send([b"fast"])
+def test_fast_message_does_not_overtake_slow_one(backend: str) -> None:
+    async def test(link: Link) -> None:
+        link.network.set_latency("c", "s", 2)
+        link.near.send([b"slow "])
+        link.network.set_latency("c", "s", 0)
+        link.near.send([b"fast"])
         await anyio.sleep(1.9)
-        assert not line.far_ear.heard
+        assert not link.far_receiver.buffer
         await anyio.sleep(0.2)
-        assert line.far_ear.heard == b"slow fast"
+        assert link.far_receiver.buffer == b"slow fast"
 
-    on_a_line(test, backend)
+    run_on_link(test, backend)
 
 
 @both_backends
-def test_a_frozen_host_receives_and_sends_when_it_thaws(backend: str) -> None:
-    async def test(line: Line) -> None:
-        line.near.send([b"in flight, "])
-        line.far.send([b"before"])
-        line.network.freeze("s", 3)
-        line.near.send([b"during"])
-        line.far.send([b", during"])
+def test_frozen_host_receives_and_sends_when_it_thaws(backend: str) -> None:
+    async def test(link: Link) -> None:
+        link.near.send([b"in flight, "])
+        link.far.send([b"before"])
+        link.network.freeze("s", 3)
+        link.near.send([b"during"])
+        link.far.send([b", during"])
         await anyio.sleep(2.9)
-        assert (line.far_ear.heard, line.near_ear.heard) == (b"", b"before")
+        assert (link.far_receiver.buffer, link.near_receiver.buffer) == (b"", b"before")
         await anyio.sleep(0.2)
-        assert (line.far_ear.heard, line.near_ear.heard) == (b"in flight, during", b"before, during")
-        assert not line.near_ear.over
+        assert (link.far_receiver.buffer, link.near_receiver.buffer) == (b"in flight, during", b"before, during")
+        assert not link.near_receiver.lost_with
 
-    on_a_line(test, backend)
+    run_on_link(test, backend)
 
 
 @both_backends
 def test_bytes_are_counted_for_the_sender(backend: str) -> None:
-    async def test(line: Line) -> None:
-        line.near.send([b"abc", b"de"])
-        line.far.send([b"f"])
-        assert line.network.bytes_sent == {"c": 5, "s": 1}
+    async def test(link: Link) -> None:
+        link.near.send([b"abc", b"de"])
+        link.far.send([b"f"])
+        assert link.network.bytes_sent == {"c": 5, "s": 1}
 
-    on_a_line(test, backend)
+    run_on_link(test, backend)

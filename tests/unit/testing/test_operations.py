@@ -1,4 +1,4 @@
-"""What the sweeps try is every fop that changes something, alone and in the ways that programs use it."""
+"""The operations of the fault sweeps cover every modifying fop."""
 
 import errno
 
@@ -16,42 +16,42 @@ REPLICATED = {
     *("setattr", "fsetattr", "setxattr", "fsetxattr", "removexattr", "fremovexattr", "xattrop", "fxattrop"),
     *("create", "mknod", "mkdir", "link", "symlink", "unlink", "rmdir", "rename"),
 }
-"""What an afr changes on all copies, in transactions."""
+"""The fops that afr applies to all replicas in a transaction."""
 
 
-class Listening(Translator):
-    """Notes which fops pass."""
+class FopRecorder(Translator):
+    """Records which fops pass through."""
 
     def relay(self, fop, *args, **kwargs):  # type: ignore[no-untyped-def]
-        self.heard = {*getattr(self, "heard", ()), fop.__name__}
+        self.seen = {*getattr(self, "seen", ()), fop.__name__}
         return super().relay(fop, *args, **kwargs)
 
 
 def fops_of(operation: Operation) -> set[str]:
-    """What it asks of a single brick once it is prepared; and it must do what it says."""
-    top = Listening("top", [Memory("disk")])
+    """Run `operation` on one brick, assert its declared effect, and return the fops that it sent after its setup."""
+    top = FopRecorder("top", [Memory("disk")])
     with opened_by_hand(top):
         fd: Fd = by_hand(operation.prepare(top))
         assert by_hand(operation.look(top)) == operation.before
-        top.heard = set()
+        top.seen = set()
         if operation.refusal:
             with pytest.raises(OSError) as refused:
                 by_hand(operation.perform(top, fd))
             assert refused.value.errno == operation.refusal
         else:
             by_hand(operation.perform(top, fd))
-        heard: set[str] = top.heard
+        seen: set[str] = top.seen
         if "O_TRUNC" not in operation.name:  # a brick leaves truncation to the translators above it
             assert by_hand(operation.look(top)) == operation.after
-    return heard
+    return seen
 
 
 @pytest.mark.parametrize("operation", CHANGES, ids=lambda operation: operation.name)
-def test_an_operation_does_what_it_says(operation: Operation) -> None:
+def test_operation_has_its_declared_effect(operation: Operation) -> None:
     assert fops_of(operation)
 
 
-def test_operations_have_names_of_their_own() -> None:
+def test_operation_names_are_unique() -> None:
     assert len({operation.name for operation in CHANGES}) == len(CHANGES)
 
 
@@ -61,8 +61,8 @@ def test_every_fop_that_changes_something_is_swept() -> None:
     assert swept >= REPLICATED, f"not swept: {sorted(REPLICATED - swept)}"
 
 
-def test_the_only_other_fop_that_changes_anything_is_refused() -> None:
-    """A program that is told so copies by reading and writing."""
+def test_afr_refuses_copy_file_range_the_only_unswept_change() -> None:
+    """The caller then falls back to reading and writing."""
     changing = (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY)
 
     assert {name for name, kind in FOPS.items() if kind in changing} == REPLICATED | {"copy_file_range"}

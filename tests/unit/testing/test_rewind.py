@@ -1,4 +1,4 @@
-"""Objects that are put back are the same objects with their old contents."""
+"""`Rewind` restores the contents of objects in place."""
 
 import itertools
 import random
@@ -35,13 +35,13 @@ def counter() -> Callable[[], int]:
     return step
 
 
-def test_attributes_come_back_and_new_ones_go() -> None:
+def test_rewind_restores_attributes_and_removes_new_ones() -> None:
     plain, slotted = Plain(), Slotted({"a": [1]})
-    then = Rewind(plain, slotted)
+    snapshot = Rewind(plain, slotted)
     plain.name, plain.rest = "after", []
     plain.extra = 1  # type: ignore[attr-defined]
     slotted.value, slotted.later = None, 2
-    then.back()
+    snapshot.back()
 
     assert vars(plain) == {"name": "before", "rest": [1, 2]}
     assert slotted.value == {"a": [1]}
@@ -61,46 +61,46 @@ def test_attributes_come_back_and_new_ones_go() -> None:
     ],
     ids=lambda each: type(each).__name__,
 )
-def test_contents_come_back_in_the_same_containers(found, change) -> None:  # type: ignore[no-untyped-def]
+def test_rewind_restores_containers_in_place(found, change) -> None:  # type: ignore[no-untyped-def]
     before = repr(found)
-    then = Rewind(found)
+    snapshot = Rewind(found)
     for _ in range(2):
         change(found)
         assert repr(found) != before
-        then.back()
+        snapshot.back()
         assert repr(found) == before
 
 
-def test_what_functions_carry_comes_back() -> None:
+def test_rewind_restores_closures_and_bound_objects() -> None:
     step, kept = counter(), Plain()
-    then = Rewind(partial(step), kept.rest.append)
+    snapshot = Rewind(partial(step), kept.rest.append)
 
     assert [step(), step()] == [1, 2]
     kept.rest.append(3)
-    then.back()
+    snapshot.back()
     assert step() == 1
     assert kept.rest == [1, 2]
 
 
-def test_counters_and_random_numbers_come_back() -> None:
+def test_rewind_restores_counters_and_random_state() -> None:
     holder, rng, slotted = {"ids": itertools.count(5)}, random.Random(1), Slotted(itertools.count(7))
     next(holder["ids"])
-    then = Rewind(holder, rng, slotted)
+    snapshot = Rewind(holder, rng, slotted)
     seen = []
     for _ in range(2):
         seen.append((next(holder["ids"]), rng.random(), next(slotted.value)))  # type: ignore[call-overload]
-        then.back()
+        snapshot.back()
 
     assert seen[0] == seen[1]
     assert seen[0][::2] == (6, 7)
 
 
-def test_identities_stay_where_objects_share_a_part() -> None:
+def test_rewind_preserves_shared_references() -> None:
     shared = [1]
     one, other = {"it": shared}, {"it": shared}
-    then = Rewind(one, other)
+    snapshot = Rewind(one, other)
     one["it"] = [2]
-    then.back()
+    snapshot.back()
 
     assert one["it"] is other["it"] is shared
 
@@ -109,7 +109,7 @@ async def nothing() -> None:
     pass
 
 
-def test_what_is_under_way_cannot_be_taken_back() -> None:
+def test_rewind_rejects_coroutines() -> None:
     work = nothing()
     with pytest.raises(TypeError, match="cannot be taken back"):
         Rewind({"work": work})

@@ -37,12 +37,12 @@ def test_random_numbers_follow_seed_and_host() -> None:
     assert len(set(gfids)) == 3
 
 
-def test_blocking_calls_are_made_at_once_in_this_thread() -> None:
+def test_blocking_calls_run_synchronously_in_calling_thread() -> None:
     blocking = simulated(1).blocking
-    answer = blocking.run(threading.get_ident)
+    reply = blocking.run(threading.get_ident)
 
-    assert isinstance(answer, ReadyReply)
-    assert answer.value == threading.get_ident()
+    assert isinstance(reply, ReadyReply)
+    assert reply.value == threading.get_ident()
 
 
 @both_backends
@@ -51,26 +51,26 @@ def test_errors_of_blocking_calls_come_when_awaited(backend: str) -> None:
         raise FileNotFoundError
 
     async def main() -> None:
-        answer = simulated(1).blocking.run(broken)
+        reply = simulated(1).blocking.run(broken)
         with pytest.raises(FileNotFoundError):
-            await answer
+            await reply
 
     run(main, 1, backend)
 
 
 @both_backends
 def test_hosts_reach_each_other_on_one_network_only(backend: str) -> None:
-    class Deaf:
+    class NullReceiver:
         def received(self, data: object) -> None: ...
         def drained(self) -> None: ...
         def lost(self, error: object) -> None: ...
 
     async def main() -> None:
         network = SimNetwork(1)
-        await simulated(1, "server", network).network.listen("0.0.0.0", 80, lambda _: Deaf())
-        await simulated(1, "client", network).network.connect("server", 80, Deaf())
+        await simulated(1, "server", network).network.listen("0.0.0.0", 80, lambda _: NullReceiver())
+        await simulated(1, "client", network).network.connect("server", 80, NullReceiver())
         with pytest.raises(ConnectionRefusedError):
-            await simulated(1, "client").network.connect("server", 80, Deaf())
+            await simulated(1, "client").network.connect("server", 80, NullReceiver())
         await anyio.sleep(1)
 
     run(main, 1, backend)

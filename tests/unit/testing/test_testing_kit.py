@@ -1,4 +1,4 @@
-"""What `volgraph.testing` offers is there, under the names that others rely on."""
+"""The exports of `volgraph.testing`, with and without Hypothesis."""
 
 import subprocess
 import sys
@@ -8,12 +8,12 @@ from volgraph.testing import compat
 from volgraph.testing.sweeps.invariants import INVARIANTS, MEANINGS
 
 
-def test_everything_promised_is_there() -> None:
+def test_every_exported_name_resolves() -> None:
     for name in testing.__all__:
         assert getattr(testing, name) is not None, name
 
 
-def test_a_name_that_is_not_there_is_an_attribute_error() -> None:
+def test_unknown_name_raises_attribute_error() -> None:
     assert not hasattr(testing, "nonsense")
 
 
@@ -27,7 +27,7 @@ def test_hypothesis_is_only_loaded_for_strategies() -> None:
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
-def test_strategies_without_hypothesis_say_what_to_install() -> None:
+def test_missing_hypothesis_error_has_install_hint() -> None:
     script = (
         "import sys; sys.modules['hypothesis'] = None\n"
         "from volgraph import testing\n"

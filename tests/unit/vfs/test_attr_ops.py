@@ -14,7 +14,7 @@ from volgraph import Volume
 pytestmark = pytest.mark.anyio
 
 
-async def test_stat_answers_as_os_does_with_an_inode_number_of_its_own(vol: Volume) -> None:
+async def test_stat_returns_stat_result_with_inode_shared_by_links(vol: Volume) -> None:
     await vol.write_bytes("/f", b"12345")
     await vol.link("/f", "/g")
     st = await vol.stat("/f")
@@ -27,12 +27,12 @@ async def test_stat_answers_as_os_does_with_an_inode_number_of_its_own(vol: Volu
     assert abs(st.st_mtime_ns - st.st_ctime_ns) < 10**9
 
 
-async def test_times_are_set_to_the_nanosecond_and_to_now(vol: Volume) -> None:
+async def test_utime_sets_nanoseconds_or_current_time(vol: Volume) -> None:
     await vol.write_bytes("/f", b"")
     await vol.symlink("f", "/l")
     await vol.utime("/f", ns=(1, 2_000_000_003))
     await vol.utime("/l", ns=(4, 5), follow_symlinks=False)
-    of_link, of_file = await vol.lstat("/l"), await vol.stat("/l")  # in this order: to follow a link is to read it
+    of_link, of_file = await vol.lstat("/l"), await vol.stat("/l")  # in this order: following a link sets its atime
 
     assert (of_file.st_atime_ns, of_file.st_mtime_ns) == (1, 2_000_000_003)
     assert (of_link.st_atime_ns, of_link.st_mtime_ns) == (4, 5)
@@ -42,7 +42,7 @@ async def test_times_are_set_to_the_nanosecond_and_to_now(vol: Volume) -> None:
         await vol.utime("/f", (1, 2), ns=(1, 2))
 
 
-async def test_the_nanosecond_before_1970_is_a_time_and_not_now(vol: Volume) -> None:
+async def test_utime_stores_minus_one_nanosecond_literally(vol: Volume) -> None:
     await vol.write_bytes("/f", b"")
     await vol.utime("/f", ns=(-1, -1))
     st = await vol.stat("/f")
@@ -51,9 +51,8 @@ async def test_the_nanosecond_before_1970_is_a_time_and_not_now(vol: Volume) -> 
 
 
 @pytest.mark.parametrize("seconds", [1 << 63, -(1 << 63) - 1, 1 << 70])
-async def test_a_time_of_more_than_64_bits_is_refused(vol: Volume, seconds: int) -> None:
-    """As by `os.utime`, which cannot hand it to the kernel. Shorter ones a file system may still round to what it has
-    room for."""
+async def test_utime_rejects_seconds_beyond_64_bits(vol: Volume, seconds: int) -> None:
+    """`os.utime` does the same. A file system may still clamp smaller values to its own range."""
     await vol.write_bytes("/f", b"")
     await vol.utime("/f", ns=(1, 2))
     for ns in ((seconds * 10**9, 0), (0, seconds * 10**9)):
@@ -65,7 +64,7 @@ async def test_a_time_of_more_than_64_bits_is_refused(vol: Volume, seconds: int)
 
 
 @pytest.mark.parametrize("mode", [1 << 31, 1 << 32, -(1 << 31) - 1])
-async def test_a_mode_that_is_no_int_of_the_kernel_is_refused(vol: Volume, mode: int) -> None:
+async def test_mode_beyond_c_int_is_rejected(vol: Volume, mode: int) -> None:
     await vol.write_bytes("/f", b"")
     await vol.chmod("/f", 0o640)
     for refuse in (partial(vol.chmod, "/f"), partial(vol.mkdir, "/d")):
@@ -78,7 +77,7 @@ async def test_a_mode_that_is_no_int_of_the_kernel_is_refused(vol: Volume, mode:
 
 
 @pytest.mark.parametrize("number", [-2, 1 << 32, 1 << 64])
-async def test_an_owner_or_a_device_that_cannot_be_one_is_refused(vol: Volume, number: int) -> None:
+async def test_out_of_range_owner_or_device_is_rejected(vol: Volume, number: int) -> None:
     await vol.write_bytes("/f", b"")
     calls: list[Callable[[], Awaitable[None]]] = [
         lambda: vol.chown("/f", number, -1),
@@ -95,7 +94,7 @@ async def test_an_owner_or_a_device_that_cannot_be_one_is_refused(vol: Volume, n
 
 
 @pytest.mark.parametrize("size", [1 << 63, 1 << 64, -1])
-async def test_a_size_that_no_file_can_have_is_refused(vol: Volume, size: int) -> None:
+async def test_truncate_rejects_out_of_range_size(vol: Volume, size: int) -> None:
     await vol.write_bytes("/f", b"text")
     with pytest.raises(OSError) as caught:
         await vol.truncate("/f", size)
@@ -105,8 +104,8 @@ async def test_a_size_that_no_file_can_have_is_refused(vol: Volume, size: int) -
 
 
 @pytest.mark.parametrize("number", [1.5, "1", None, b"1"])
-async def test_a_number_that_is_none_is_a_type_error_and_changes_nothing(vol: Volume, number: Any) -> None:
-    """As from `os`. A brick that kept it would differ from its mirror for good."""
+async def test_non_integer_argument_raises_type_error_without_effect(vol: Volume, number: Any) -> None:
+    """`os` does the same. A brick that stored the value would differ from the other replicas permanently."""
     await vol.write_bytes("/f", b"text")
     before = await vol.stat("/f")
     async with vol.open("/f", "r+b") as file:
@@ -143,7 +142,7 @@ async def test_a_number_that_is_none_is_a_type_error_and_changes_nothing(vol: Vo
 
 
 @pytest.mark.parametrize("name", ["trusted.gfid", "trusted.glusterfs.volume-id", "trusted.afr.dirty"])
-async def test_what_bricks_and_mirrors_keep_for_themselves_is_not_set_by_applications(vol: Volume, name: str) -> None:
+async def test_internal_xattrs_cannot_be_set_or_removed(vol: Volume, name: str) -> None:
     await vol.write_bytes("/f", b"")
     calls: list[Callable[[], Awaitable[object]]] = [
         lambda: vol.setxattr("/f", name, bytes(16)),
@@ -154,7 +153,7 @@ async def test_what_bricks_and_mirrors_keep_for_themselves_is_not_set_by_applica
             await refuse()
 
 
-async def test_minus_one_leaves_an_owner_as_it_is(vol: Volume) -> None:
+async def test_chown_with_minus_one_keeps_owner(vol: Volume) -> None:
     await vol.write_bytes("/f", b"")
     await vol.chown("/f", -1, -1)
     await vol.chown("/f", os.geteuid(), -1)
@@ -162,7 +161,7 @@ async def test_minus_one_leaves_an_owner_as_it_is(vol: Volume) -> None:
     assert (await vol.stat("/f")).st_uid == os.geteuid()
 
 
-async def test_statvfs_answers_as_os_does(vol: Volume) -> None:
+async def test_statvfs_returns_plausible_statvfs_result(vol: Volume) -> None:
     space = await vol.statvfs("/")
 
     assert isinstance(space, os.statvfs_result)
@@ -186,7 +185,7 @@ async def test_extended_attributes_are_set_listed_read_and_removed(vol: Volume) 
         assert (caught.value.errno, caught.value.filename) == (errno.ENODATA, "/f")
 
 
-async def test_the_value_of_an_extended_attribute_is_bytes(vol: Volume) -> None:
+async def test_setxattr_rejects_non_bytes_value(vol: Volume) -> None:
     await vol.write_bytes("/f", b"")
     with pytest.raises(TypeError):
         await vol.setxattr("/f", "user.k", 5)  # type: ignore[arg-type]
@@ -205,7 +204,7 @@ async def test_flags_of_setxattr_are_obeyed(vol: Volume) -> None:
     assert (replaced.value.errno, created.value.errno) == (errno.ENODATA, errno.EEXIST)
 
 
-async def test_attributes_of_replication_are_hidden_and_refused(vol: Volume) -> None:
+async def test_afr_xattrs_are_hidden_and_protected(vol: Volume) -> None:
     await vol.write_bytes("/f", b"")
     for refused in (vol.setxattr("/f", "trusted.afr.x", b"\0" * 12), vol.removexattr("/f", "trusted.afr.dirty")):
         with pytest.raises(PermissionError):

@@ -1,4 +1,4 @@
-"""A directory of which only a part can be read, as on a dying disk: people see that part, and are told the error."""
+"""If a listing fails partway, as on a failing disk, the user gets the readable entries and the error."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from volgraph import Translator, command
 from volgraph.translators import Posix
 
 
-class Dying(Translator):
+class FailsMidListing(Translator):
     """A listing ends with an error after its first entries."""
 
     async def readdirp(self, call, fd, size, offset):
@@ -25,28 +25,28 @@ class Dying(Translator):
 
 SPEC = """volume brick
   type storage/posix
-  option directory {folder}/a
+  option directory {directory}/a
 end-volume
 volume dying
-  type features/dying
+  type features/fails-mid-listing
   subvolumes brick
 end-volume
 """
-PLUGIN = ("--plugin", f"{__name__}:Dying")
+PLUGIN = ("--plugin", f"{__name__}:FailsMidListing")
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     (tmp_path / "a" / "sub").mkdir(parents=True)
     for name in ("x", "y", "sub/z"):
         (tmp_path / "a" / name).write_text(name)
-    (tmp_path / "dying.vol").write_text(SPEC.format(folder=tmp_path))
+    (tmp_path / "dying.vol").write_text(SPEC.format(directory=tmp_path))
     return tmp_path
 
 
-def test_scandir_gives_what_it_has_before_the_error(folder: Path) -> None:
+def test_scandir_yields_readable_entries_before_error(directory: Path) -> None:
     found = []
-    with volgraph.open_sync(Dying("dying", [Posix("a", directory=str(folder / "a"))])) as vol:
+    with volgraph.open_sync(FailsMidListing("dying", [Posix("a", directory=str(directory / "a"))])) as vol:
         with pytest.raises(OSError) as caught:
             for entry in vol.scandir("/"):
                 found.append(entry.name)
@@ -56,18 +56,18 @@ def test_scandir_gives_what_it_has_before_the_error(folder: Path) -> None:
     assert (sorted(found), caught.value.errno, caught.value.filename) == (["sub", "x", "y"], errno.EIO, "/")
 
 
-def test_ls_and_tree_print_what_they_have(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert command.main(["ls", *PLUGIN, f"{folder}/dying.vol:/"]) == 1
+def test_ls_and_tree_print_partial_listing_and_fail(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert command.main(["ls", *PLUGIN, f"{directory}/dying.vol:/"]) == 1
     out, err = capsys.readouterr()
     assert out == "sub\nx\ny\n"
     assert "the disk" in err
 
-    assert command.main(["tree", *PLUGIN, f"{folder}/dying.vol:/"]) == 1
+    assert command.main(["tree", *PLUGIN, f"{directory}/dying.vol:/"]) == 1
     assert "z" in capsys.readouterr().out
 
 
-def test_cp_saves_what_can_be_read(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert command.main(["cp", "-r", *PLUGIN, f"{folder}/dying.vol:/", str(folder / "saved")]) == 1
+def test_cp_copies_readable_entries_of_failing_directory(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert command.main(["cp", "-r", *PLUGIN, f"{directory}/dying.vol:/", str(directory / "saved")]) == 1
     assert "the disk" in capsys.readouterr().err
     for name in ("x", "y", "sub/z"):
-        assert (folder / "saved" / name).read_text() == name
+        assert (directory / "saved" / name).read_text() == name

@@ -1,4 +1,4 @@
-"""Listings, trees, and errors of names, beyond what the comparison with `os` shows."""
+"""Listings, tree operations and path errors, beyond what the comparison with `os` shows."""
 
 import errno
 import os
@@ -17,7 +17,7 @@ from volgraph.translators import Afr, Memory, Posix
 pytestmark = pytest.mark.anyio
 
 
-async def test_listings_answer_in_the_type_of_the_path(vol: Volume) -> None:
+async def test_listings_return_str_or_bytes_like_their_argument(vol: Volume) -> None:
     await vol.mkdir(b"/\xff")
     await vol.write_bytes(b"/\xff/\xfe", b"")
 
@@ -26,10 +26,10 @@ async def test_listings_answer_in_the_type_of_the_path(vol: Volume) -> None:
     assert await vol.listdir(PurePosixPath("/\udcff")) == ["\udcfe"]
     assert [entry.path async for entry in vol.scandir("/")] == ["/\udcff"]
     assert [entry.path async for entry in vol.scandir(b"/\xff")] == [b"/\xff/\xfe"]
-    assert [above async for above, _, _ in vol.walk(b"/")] == [b"/", b"/\xff"]
+    assert [parent async for parent, _, _ in vol.walk(b"/")] == [b"/", b"/\xff"]
 
 
-async def test_a_listing_of_what_is_no_directory_is_an_error_with_the_path(vol: Volume) -> None:
+async def test_listing_a_file_raises_enotdir_with_path(vol: Volume) -> None:
     await vol.write_bytes("/f", b"")
     for listing in (vol.listdir("/f"), anext(vol.scandir("/f")), anext(vol.walk("/f")), vol.rmtree("/f")):
         with pytest.raises(NotADirectoryError) as caught:
@@ -37,7 +37,7 @@ async def test_a_listing_of_what_is_no_directory_is_an_error_with_the_path(vol: 
         assert caught.value.filename == "/f"
 
 
-async def test_scandir_knows_kinds_and_attributes_and_follows_nothing(vol: Volume) -> None:
+async def test_scandir_reports_types_and_stats_without_following_symlinks(vol: Volume) -> None:
     await vol.mkdir("/d")
     await vol.write_bytes("/f", b"12345")
     await vol.symlink("d", "/l")
@@ -53,7 +53,7 @@ async def test_scandir_knows_kinds_and_attributes_and_follows_nothing(vol: Volum
     assert os.fspath(entries["f"]) == "/f"
 
 
-async def test_a_directory_of_many_names_is_listed_whole_and_once(vol: Volume) -> None:
+async def test_large_directory_lists_each_entry_once(vol: Volume) -> None:
     names = {f"{number:04}-{'x' * 200}" for number in range(800)}
     await vol.mkdir("/d")
     for name in names:
@@ -64,27 +64,27 @@ async def test_a_directory_of_many_names_is_listed_whole_and_once(vol: Volume) -
     assert set(listed) == names
 
 
-async def test_walk_top_down_leaves_out_what_the_caller_takes_out(vol: Volume) -> None:
+async def test_top_down_walk_skips_pruned_directories(vol: Volume) -> None:
     await vol.makedirs("/a/b")
     await vol.makedirs("/skip/deep")
     await vol.write_bytes("/a/f", b"")
     seen = []
-    async for above, directories, others in vol.walk("/"):
+    async for parent, directories, others in vol.walk("/"):
         if "skip" in directories:
             directories.remove("skip")
-        seen.append((above, directories, others))
+        seen.append((parent, directories, others))
 
     assert seen == [("/", ["a"], []), ("/a", ["b"], ["f"]), ("/a/b", [], [])]
 
 
-async def test_walk_bottom_up_shows_a_directory_after_those_in_it(vol: Volume) -> None:
+async def test_bottom_up_walk_yields_children_first(vol: Volume) -> None:
     await vol.makedirs("/a/b/c")
 
-    assert [above async for above, _, _ in vol.walk("/", topdown=False)] == ["/a/b/c", "/a/b", "/a", "/"]
+    assert [parent async for parent, _, _ in vol.walk("/", topdown=False)] == ["/a/b/c", "/a/b", "/a", "/"]
 
 
 @pytest.mark.parametrize("is_file_now", [False, True])
-async def test_walk_passes_over_a_directory_that_has_vanished(scratch: Volume, is_file_now: bool) -> None:
+async def test_walk_skips_vanished_directory(scratch: Volume, is_file_now: bool) -> None:
     await scratch.mkdir("/gone")
     await scratch.mkdir("/stays")
     walk = scratch.walk("/")
@@ -93,7 +93,7 @@ async def test_walk_passes_over_a_directory_that_has_vanished(scratch: Volume, i
     if is_file_now:
         await scratch.write_bytes("/gone", b"")
 
-    assert [above async for above, _, _ in walk] == ["/stays"]
+    assert [parent async for parent, _, _ in walk] == ["/stays"]
     with pytest.raises(FileNotFoundError):
         await anext(scratch.walk("/none"))
 
@@ -110,7 +110,7 @@ def unlistable(monkeypatch: pytest.MonkeyPatch, failing: str, code: int) -> None
 
 
 @pytest.mark.parametrize("code", [errno.ENOTCONN, errno.EIO])
-async def test_walk_raises_other_errors_unless_onerror_takes_them(
+async def test_walk_raises_errors_or_passes_them_to_onerror(
     scratch: Volume, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     await scratch.makedirs("/bad/below")
@@ -120,7 +120,7 @@ async def test_walk_raises_other_errors_unless_onerror_takes_them(
 
     with pytest.raises(OSError, match=os.strerror(code)):
         _ = [step async for step in scratch.walk("/")]
-    assert [above async for above, _, _ in scratch.walk("/", False, errors.append)] == ["/good", "/"]
+    assert [parent async for parent, _, _ in scratch.walk("/", False, errors.append)] == ["/good", "/"]
     assert [step async for step in scratch.walk("/none", onerror=errors.append)] == []
     assert [(error.errno, error.filename) for error in errors] == [(code, "/bad"), (errno.ENOENT, "/none")]
 
@@ -134,7 +134,7 @@ async def test_rmtree_reports_a_directory_that_has_vanished(scratch: Volume, mon
         await scratch.rmtree("/")
 
 
-async def test_rmtree_takes_everything_below_and_nothing_beside_or_behind_links(vol: Volume) -> None:
+async def test_rmtree_removes_tree_without_following_symlinks(vol: Volume) -> None:
     await vol.makedirs("/gone/deep/deeper")
     await vol.write_bytes("/gone/deep/f", b"")
     await vol.mkdir("/kept")
@@ -151,7 +151,7 @@ async def test_rmtree_takes_everything_below_and_nothing_beside_or_behind_links(
     assert await vol.listdir("/") == []
 
 
-async def test_makedirs_makes_all_and_accepts_a_directory_only_if_told(vol: Volume) -> None:
+async def test_makedirs_accepts_existing_directory_only_with_exist_ok(vol: Volume) -> None:
     await vol.makedirs("/a/b/c")
     await vol.makedirs("/a/b/c", exist_ok=True)
 
@@ -162,7 +162,7 @@ async def test_makedirs_makes_all_and_accepts_a_directory_only_if_told(vol: Volu
         await vol.makedirs("/f", exist_ok=True)
 
 
-async def test_the_root_is_neither_removed_nor_moved(vol: Volume) -> None:
+async def test_root_is_neither_removed_nor_moved(vol: Volume) -> None:
     refused = ((vol.rmdir("/"), errno.EBUSY), (vol.rename("/", "/x"), errno.EBUSY), (vol.unlink("/"), errno.EISDIR))
     for removal, code in refused:
         with pytest.raises(OSError) as caught:
@@ -181,7 +181,7 @@ async def test_forty_symlinks_are_followed_and_no_more(vol: Volume) -> None:
     assert caught.value.errno == errno.ELOOP
 
 
-async def test_an_absolute_target_begins_at_the_root_of_the_volume(vol: Volume) -> None:
+async def test_absolute_symlink_resolves_from_volume_root(vol: Volume) -> None:
     await vol.makedirs("/a/b")
     await vol.write_bytes("/f", b"top")
     await vol.symlink("/f", "/a/b/link")
@@ -191,12 +191,12 @@ async def test_an_absolute_target_begins_at_the_root_of_the_volume(vol: Volume) 
     assert await vol.read_bytes("/a/b/up/f") == b"top"
 
 
-async def test_an_embedded_null_byte_is_a_value_error_as_with_os(scratch: Volume) -> None:
+async def test_embedded_null_byte_is_value_error_as_with_os(scratch: Volume) -> None:
     with pytest.raises(ValueError, match="null byte"):
         await scratch.stat("/a\0b")
 
 
-async def test_exists_is_no_for_what_is_not_there_and_an_error_for_what_cannot_be_told(scratch: Volume) -> None:
+async def test_exists_returns_false_for_missing_but_raises_enametoolong(scratch: Volume) -> None:
     await scratch.write_bytes("/f", b"")
     await scratch.symlink("/l", "/l")
 
@@ -210,7 +210,7 @@ async def test_exists_is_no_for_what_is_not_there_and_an_error_for_what_cannot_b
 
 @attrs.define(eq=False)
 class Stale(Translator):
-    """Answers ESTALE to the first so many removals."""
+    """Fails the first `times` unlinks with ESTALE."""
 
     times: int = attrs.field(default=1, kw_only=True)
     seen: int = attrs.field(default=0, init=False)
@@ -223,7 +223,7 @@ class Stale(Translator):
 
 
 @pytest.mark.parametrize("times", [1, TRIES_MAX - 1])
-async def test_a_stale_object_is_looked_up_anew(anyio_backend: str, times: int) -> None:
+async def test_operation_is_retried_after_estale(anyio_backend: str, times: int) -> None:
     top = Stale("stale", (Memory("m"),), times=times)
     async with volgraph.open(top) as vol:
         await vol.write_bytes("/f", b"")
@@ -233,7 +233,7 @@ async def test_a_stale_object_is_looked_up_anew(anyio_backend: str, times: int) 
         assert top.seen == times + 1
 
 
-async def test_an_object_that_stays_stale_is_an_error_with_the_path(anyio_backend: str) -> None:
+async def test_persistent_estale_is_raised_with_path(anyio_backend: str) -> None:
     top = Stale("stale", (Memory("m"),), times=TRIES_MAX)
     async with volgraph.open(top) as vol:
         await vol.write_bytes("/f", b"")
@@ -245,30 +245,30 @@ async def test_an_object_that_stays_stale_is_an_error_with_the_path(anyio_backen
 
 
 @attrs.define(eq=False)
-class Ears(Translator):
-    """Remembers every call of lookup by name."""
+class LookupRecorder(Translator):
+    """Records every lookup by name."""
 
-    heard: list[tuple[bytes, object]] = attrs.field(factory=list, init=False)
+    lookups: list[tuple[bytes, object]] = attrs.field(factory=list, init=False)
 
     def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]:
         if loc.named:
-            self.heard.append((loc.name, call.asked("gfid-req")))
+            self.lookups.append((loc.name, call.asked("gfid-req")))
         return self.child.lookup(call, loc)
 
 
-async def test_every_lookup_brings_a_fresh_gfid_for_what_a_brick_may_adopt(anyio_backend: str) -> None:
-    top = Ears("ears", (Memory("m"),))
+async def test_every_lookup_carries_fresh_gfid_req(anyio_backend: str) -> None:
+    top = LookupRecorder("ears", (Memory("m"),))
     async with volgraph.open(top) as vol:
         await vol.mkdir("/d")
         await vol.exists("/d/e")
-    gfids = [gfid for _, gfid in top.heard]
+    gfids = [gfid for _, gfid in top.lookups]
 
-    assert [name for name, _ in top.heard] == [b"d", b"d", b"e"]
+    assert [name for name, _ in top.lookups] == [b"d", b"d", b"e"]
     assert len(set(gfids)) == 3
     assert all(isinstance(gfid, bytes) and len(gfid) == 16 for gfid in gfids)
 
 
-async def test_errors_of_two_paths_name_both(vol: Volume) -> None:
+async def test_rename_and_link_errors_name_both_paths(vol: Volume) -> None:
     await vol.mkdir("/d")
     await vol.write_bytes(b"/f", b"")
     for old, new, code in (("/f", "/d", errno.EISDIR), ("/f", "/no/f", errno.ENOENT), ("/no", b"/x", errno.ENOENT)):
@@ -280,7 +280,7 @@ async def test_errors_of_two_paths_name_both(vol: Volume) -> None:
     assert (caught.value.filename, caught.value.filename2) == ("/f", "/d")
 
 
-async def test_the_path_is_named_however_it_was_given(vol: Volume) -> None:
+async def test_error_names_path_passed_as_keyword(vol: Volume) -> None:
     with pytest.raises(FileNotFoundError) as caught:
         await vol.mkdir(mode=0o700, path=PurePosixPath("/no/d"))
 
@@ -288,8 +288,8 @@ async def test_the_path_is_named_however_it_was_given(vol: Volume) -> None:
 
 
 @attrs.define(eq=False)
-class GoesWhileListing(Translator):
-    """A child that goes down when a listing goes on with it; of those with one list, the first that is asked."""
+class DisconnectsMidListing(Translator):
+    """Goes down on the second page of a listing. Of the nodes that share `gone`, only the first does."""
 
     gone: list[str] = attrs.field(factory=list)
 
@@ -302,9 +302,9 @@ class GoesWhileListing(Translator):
         return self.child.readdirp(call, fd, min(size, 300), offset)
 
 
-async def test_a_listing_whose_copy_goes_is_begun_again_on_another(anyio_backend: str) -> None:
+async def test_listing_restarts_on_another_replica_after_failure(anyio_backend: str) -> None:
     gone: list[str] = []
-    children = [GoesWhileListing(f"goes-{name}", (Memory(name),), gone=gone) for name in "abc"]
+    children = [DisconnectsMidListing(f"goes-{name}", (Memory(name),), gone=gone) for name in "abc"]
     async with volgraph.open(Afr("mirror", children)) as vol:
         for number in range(20):
             await vol.write_bytes(f"/{number}", b"")
@@ -315,8 +315,8 @@ async def test_a_listing_whose_copy_goes_is_begun_again_on_another(anyio_backend
     assert sorted(names) == sorted(map(str, range(20)))
 
 
-async def test_a_listing_that_no_copy_is_left_for_is_an_error_with_the_path(anyio_backend: str) -> None:
-    async with volgraph.open(GoesWhileListing("goes", (Memory("m"),))) as vol:
+async def test_listing_without_remaining_replica_raises_enotconn_with_path(anyio_backend: str) -> None:
+    async with volgraph.open(DisconnectsMidListing("goes", (Memory("m"),))) as vol:
         for number in range(20):
             await vol.write_bytes(f"/{number}", b"")
         with pytest.raises(OSError) as caught:
@@ -326,25 +326,25 @@ async def test_a_listing_that_no_copy_is_left_for_is_an_error_with_the_path(anyi
 
 
 @pytest.mark.parametrize("name", [b"a/b", b"", b"../up", b"a\0b"])
-async def test_a_listing_with_a_name_that_cannot_be_is_an_error(
+async def test_invalid_entry_name_in_listing_raises_eio(
     scratch: Volume, monkeypatch: pytest.MonkeyPatch, name: bytes
 ) -> None:
     await scratch.write_bytes("/f", b"")
     top = scratch.graph.top
     real: Callable[..., Awaitable[volgraph.graph.Entries]] = top.readdirp
 
-    async def lying(*args: object) -> volgraph.graph.Entries:
+    async def corrupted(*args: object) -> volgraph.graph.Entries:
         reply = await real(*args)
         return volgraph.graph.Entries([attrs.evolve(entry, name=name) for entry in reply.entries], reply.end)
 
-    monkeypatch.setattr(top, "readdirp", lying)
+    monkeypatch.setattr(top, "readdirp", corrupted)
     with pytest.raises(OSError) as caught:
         await scratch.listdir("/")
 
     assert caught.value.errno == errno.EIO
 
 
-async def test_an_error_names_what_the_caller_named_and_no_name_inside_the_brick(tmp_path: Path) -> None:
+async def test_error_does_not_expose_brick_path(tmp_path: Path) -> None:
     async with volgraph.open(Posix("brick", directory=str(tmp_path))) as vol:
         with pytest.raises(OSError) as caught:
             await vol.symlink("x" * 4096, "/link")

@@ -1,4 +1,4 @@
-"""How open files end: by close, by garbage collection, by a cancellation. And reserved space."""
+"""Open files are released on close, garbage collection and cancellation. Also allocation and holes."""
 
 import asyncio
 import errno
@@ -52,7 +52,7 @@ async def _locked(file: File) -> None:
 
 
 @pytest.mark.parametrize("use", USES)
-async def test_a_closed_file_is_a_value_error_whatever_is_done_with_it(scratch: Volume, use: str) -> None:
+async def test_every_operation_on_closed_file_raises_value_error(scratch: Volume, use: str) -> None:
     file = await scratch.open("/f", "w+b")
     await file.close()
     await file.close()  # closing twice is no error
@@ -61,7 +61,7 @@ async def test_a_closed_file_is_a_value_error_whatever_is_done_with_it(scratch: 
         await USES[use](file)
 
 
-async def test_every_method_of_a_file_is_tried_on_a_closed_one() -> None:
+async def test_closed_file_cases_cover_every_file_method() -> None:
     public = {name for name in dir(File) if not name.startswith("_")}
     inner = {"drop", "pread_buffer", "set_attributes", "set_xattrs", "xattrs"}
 
@@ -72,7 +72,7 @@ async def test_every_method_of_a_file_is_tried_on_a_closed_one() -> None:
 
 
 @pytest.mark.both_loops
-async def test_a_file_that_is_forgotten_is_warned_of_and_given_back_with_its_locks(vol: Volume) -> None:
+async def test_garbage_collected_file_warns_and_releases_fd_and_locks(vol: Volume) -> None:
     file = await vol.open("/f", "wb")
     gfid = (await vol._find("/f", True)).gfid
     held = file.lock()
@@ -84,11 +84,11 @@ async def test_a_file_that_is_forgotten_is_warned_of_and_given_back_with_its_loc
         with anyio.fail_after(10):
             async with other.lock():
                 pass
-        assert await opened(vol, gfid) == 1
-    assert await opened(vol, gfid) == 0
+        assert await open_fd_count(vol, gfid) == 1
+    assert await open_fd_count(vol, gfid) == 0
 
 
-async def opened(vol: Volume, gfid: volgraph.Gfid) -> int:
+async def open_fd_count(vol: Volume, gfid: volgraph.Gfid) -> int:
     """How many fds of an object are open at the leaves."""
     call = Call(xdata={OPEN_COUNT: 0})
     reply = await vol.graph.top.lookup(call, Loc(gfid))
@@ -104,7 +104,7 @@ def bricks(top: Translator) -> list[Memory]:
 
 @asynccontextmanager
 async def cluster(kind: str) -> AsyncIterator[tuple[Volume, list[Memory]]]:
-    """A volume over memory bricks, and these: direct, mirrored, unified, or a mirror of two that a server exports."""
+    """Yield a volume of the given kind, and its memory bricks."""
     far = (Memory("x"), Memory("y"))
     network = SimNetwork(seed=1, delay=(0.0, 0.0))
     server = Server("server", far, listen_port=24007, auth={"x": "*", "y": "*"})
@@ -126,7 +126,7 @@ def _client(brick: str) -> Client:
 
 
 async def cancelled_after(turns: int, work: Awaitable[object]) -> bool:
-    """Run it, and cancel it after so many turns of the loop; was it cancelled before its end?"""
+    """Run `work`, and cancel it after `turns` loop iterations. Return whether it was still running."""
     ended = False
 
     async def run() -> None:
@@ -143,26 +143,26 @@ async def cancelled_after(turns: int, work: Awaitable[object]) -> bool:
 
 
 async def cancel_at_every_turn(use: Callable[[int], Awaitable[object]], vol: Volume, nodes: list[Memory]) -> None:
-    """Again and again, cancelled one turn later each time, until it comes to its end. Nothing is kept after any."""
+    """Cancel `use` one iteration later each time, until it completes. No run may leak an fd or a lock."""
     for turn in range(TURNS_MAX):
         cancelled = await cancelled_after(turn, use(turn))
-        await quiet(vol, nodes)
+        await until_released(vol, nodes)
         if not cancelled:
             return
     pytest.fail(f"not over after {TURNS_MAX} turns")
 
 
-async def quiet(vol: Volume, nodes: list[Memory]) -> None:
+async def until_released(vol: Volume, nodes: list[Memory]) -> None:
     """Wait until the work that follows a cancellation is done: no fd, no lock and no waiting request is left."""
     with anyio.fail_after(10):
         for afr in reversed(vol.graph.find(Afr)):  # an upper afr keeps locks on the lower ones, for later changes
             await afr.rest()
-        while any(_kept(node) for node in nodes):
+        while any(_resources_held(node) for node in nodes):
             await anyio.lowlevel.checkpoint()
 
 
-def _kept(node: Memory) -> int:
-    """A unify keeps one lock on each child for as long as it is open, its lease; and its journal in the namespace."""
+def _resources_held(node: Memory) -> int:
+    """Count the fds and locks of a brick, except the lease and the journal that an open unify holds."""
     unifies = [above for above in node.parents if isinstance(above, Unify)]
     leases = sum(node is not unify.namespace for unify in unifies)
     journals = sum(node is unify.namespace and unify.members.journal.is_open for unify in unifies)
@@ -174,7 +174,7 @@ KINDS = ["memory", "mirror", "unify", "remote mirror", "remote tree"]
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("mode", ["rb", "xb"])
-async def test_a_cancelled_open_leaves_nothing_open(kind: str, mode: str, anyio_backend: str) -> None:
+async def test_cancelled_open_leaves_nothing_open(kind: str, mode: str, anyio_backend: str) -> None:
     async with cluster(kind) as (vol, nodes):
         await vol.write_bytes("/old", b"text")
 
@@ -186,7 +186,7 @@ async def test_a_cancelled_open_leaves_nothing_open(kind: str, mode: str, anyio_
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_cancelled_lock_is_neither_held_nor_waited_for(kind: str, anyio_backend: str) -> None:
+async def test_cancelled_lock_is_neither_held_nor_waited_for(kind: str, anyio_backend: str) -> None:
     async with cluster(kind) as (vol, nodes):
         await vol.write_bytes("/f", b"text")
 
@@ -198,7 +198,7 @@ async def test_a_cancelled_lock_is_neither_held_nor_waited_for(kind: str, anyio_
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_cancelled_close_gives_the_locks_back(kind: str, anyio_backend: str) -> None:
+async def test_cancelled_close_releases_locks(kind: str, anyio_backend: str) -> None:
     async with cluster(kind) as (vol, nodes):
         await vol.write_bytes("/f", b"text")
 
@@ -210,7 +210,7 @@ async def test_a_cancelled_close_gives_the_locks_back(kind: str, anyio_backend: 
 
 
 @pytest.mark.both_loops
-async def test_a_cancelled_request_beside_a_held_lock_is_not_granted_later(anyio_backend: str) -> None:
+async def test_cancelled_request_overlapping_own_lock_is_withdrawn(anyio_backend: str) -> None:
     async with cluster("memory") as (vol, nodes):
         await vol.write_bytes("/f", b"text")
         async with vol.open("/f", "r+b") as one, vol.open("/f", "r+b") as two, one.lock(15, 5), two.lock(0, 10):
@@ -220,12 +220,12 @@ async def test_a_cancelled_request_beside_a_held_lock_is_not_granted_later(anyio
             with anyio.fail_after(10):
                 while nodes[0].locks.waiting:
                     await anyio.lowlevel.checkpoint()
-        await quiet(vol, nodes)
+        await until_released(vol, nodes)
 
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_cancelled_request_for_a_lock_is_not_granted_later(kind: str, anyio_backend: str) -> None:
+async def test_cancelled_lock_request_is_not_granted_later(kind: str, anyio_backend: str) -> None:
     async with cluster(kind) as (vol, nodes):
         await vol.write_bytes("/f", b"text")
         async with vol.open("/f", "r+b") as holder, vol.open("/f", "r+b") as waiter:
@@ -237,11 +237,11 @@ async def test_a_cancelled_request_for_a_lock_is_not_granted_later(kind: str, an
             with anyio.fail_after(10):  # the lock of the cancelled task may be released only now
                 async with vol.open("/f", "r+b") as third, third.lock(0, 10):
                     pass
-        await quiet(vol, nodes)
+        await until_released(vol, nodes)
 
 
 @virtual_asyncio
-async def test_a_native_cancellation_is_one_too() -> None:
+async def test_asyncio_timeout_withdraws_lock_request() -> None:
     async with cluster("remote mirror") as (vol, nodes):
         await vol.write_bytes("/f", b"text")
         async with vol.open("/f", "r+b") as holder, holder.lock():
@@ -252,10 +252,10 @@ async def test_a_native_cancellation_is_one_too() -> None:
 
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(wait(), 0.02)
-        await quiet(vol, nodes)
+        await until_released(vol, nodes)
 
 
-async def test_a_lock_that_cannot_be_given_back_does_not_hide_the_error_of_its_holder(scratch: Volume) -> None:
+async def test_failed_unlock_does_not_mask_original_exception(scratch: Volume) -> None:
     async def gone(*args: object) -> None:
         raise OSError(errno.ENOTCONN, "gone")
 
@@ -270,7 +270,7 @@ async def test_a_lock_that_cannot_be_given_back_does_not_hide_the_error_of_its_h
                 scratch.graph.top.lk = gone  # type: ignore[method-assign, assignment]
 
 
-async def test_locks_outlive_a_flush_and_end_with_the_file(vol: Volume) -> None:
+async def test_flush_keeps_locks(vol: Volume) -> None:
     await vol.write_bytes("/f", b"")
     async with vol.open("/f", "r+b") as mine, vol.open("/f", "r+b") as other, mine.lock():
         await mine.flush()
@@ -283,7 +283,7 @@ async def test_locks_outlive_a_flush_and_end_with_the_file(vol: Volume) -> None:
 # --- space -----------------------------------------------------------------------------------------------------------
 
 
-async def test_space_is_reserved_with_zeros_and_with_or_without_a_new_size(vol: Volume) -> None:
+async def test_allocate_extends_with_zeros_unless_keep_size(vol: Volume) -> None:
     async with vol.open("/f", "w+b") as file:
         await file.write(b"text")
         await file.allocate(0, 10)
@@ -301,7 +301,7 @@ async def test_space_is_reserved_with_zeros_and_with_or_without_a_new_size(vol: 
         assert caught.value.errno == errno.EBADF
 
 
-async def test_data_and_holes_are_found(vol: Volume) -> None:
+async def test_seek_finds_data_and_holes(vol: Volume) -> None:
     size = 1 << 20
     async with vol.open("/f", "w+b") as file:
         await file.pwrite(b"x" * 4096, size)

@@ -14,7 +14,7 @@ from volgraph.vfs.file import IO_BYTES_MAX, Mode
 pytestmark = pytest.mark.anyio
 
 
-async def test_what_is_written_is_read_back_whatever_its_size(vol: Volume) -> None:
+async def test_contents_of_any_size_round_trip(vol: Volume) -> None:
     for size in (0, 1, 4096, IO_BYTES_MAX, IO_BYTES_MAX + 1, 2 * IO_BYTES_MAX + 7):
         data = os.urandom(size)
 
@@ -50,7 +50,7 @@ async def test_position_moves_with_reads_writes_and_seeks(vol: Volume) -> None:
             await file.seek(-1)
 
 
-async def test_writing_behind_the_end_leaves_zeros_between(vol: Volume) -> None:
+async def test_write_past_end_fills_gap_with_zeros(vol: Volume) -> None:
     async with vol.open("/f", "wb") as file:
         await file.pwrite(b"x", 5)
 
@@ -81,12 +81,12 @@ async def test_truncate_cuts_at_the_position_or_at_a_size(vol: Volume) -> None:
 
 
 @pytest.mark.parametrize("mode", ["", "rw", "rt", "b", "r++", "rb+b", "U"])
-async def test_a_mode_that_makes_no_sense_is_a_value_error(scratch: Volume, mode: str) -> None:
+async def test_invalid_open_mode_raises_value_error(scratch: Volume, mode: str) -> None:
     with pytest.raises(ValueError, match="invalid mode"):
         scratch.open("/f", mode)
 
 
-async def test_modes_mean_what_they_mean_to_open() -> None:
+async def test_mode_strings_parse_like_builtin_open() -> None:
     assert Mode.parse("r") == Mode(True, False, False, False, False, False)
     assert Mode.parse("r+b") == Mode(True, True, False, False, False, False)
     assert Mode.parse("wb") == Mode(False, True, True, False, True, False)
@@ -94,7 +94,7 @@ async def test_modes_mean_what_they_mean_to_open() -> None:
     assert Mode.parse("ab") == Mode(False, True, True, False, False, True)
 
 
-async def test_an_exclusive_open_refuses_what_is_there_even_a_dangling_link(vol: Volume) -> None:
+async def test_exclusive_open_refuses_existing_file_and_dangling_symlink(vol: Volume) -> None:
     await vol.write_bytes("/f", b"")
     await vol.symlink("nowhere", "/dangling")
 
@@ -125,9 +125,7 @@ async def test_writing_through_a_dangling_link_makes_its_target(vol: Volume) -> 
         ("/", "wb", errno.EISDIR),
     ],
 )
-async def test_a_file_that_cannot_be_opened_is_an_error_that_names_it(
-    vol: Volume, path: str, mode: str, code: int
-) -> None:
+async def test_failed_open_has_expected_errno_and_path(vol: Volume, path: str, mode: str, code: int) -> None:
     await vol.mkdir("/dir")
     await vol.write_bytes("/file", b"")
 
@@ -148,8 +146,8 @@ async def test_sizes_and_offsets_below_zero_are_invalid_and_change_nothing(vol: 
     assert await vol.read_bytes("/f") == b"contents"
 
 
-async def test_no_position_or_lock_lies_behind_the_largest_offset(vol: Volume) -> None:
-    """It has 63 bits, as lseek(2) and fcntl(2) have it."""
+async def test_seek_and_lock_reject_offsets_beyond_maximum(vol: Volume) -> None:
+    """Offsets have 63 bits, as in lseek(2) and fcntl(2)."""
     last = (1 << 63) - 1
     async with vol.open("/f", "w+b") as file:
         await file.write(b"text")
@@ -171,7 +169,7 @@ async def test_no_position_or_lock_lies_behind_the_largest_offset(vol: Volume) -
             assert await file.seek(last) == last
 
 
-async def test_what_is_no_data_leaves_the_file_as_it_is(vol: Volume) -> None:
+async def test_write_bytes_rejects_non_buffer_without_truncating(vol: Volume) -> None:
     await vol.write_bytes("/f", b"contents")
     for path in ("/f", "/new"):
         for data in ("text", 5, memoryview(b"text")[::2]):
@@ -182,7 +180,7 @@ async def test_what_is_no_data_leaves_the_file_as_it_is(vol: Volume) -> None:
     assert await vol.read_bytes("/f") == b"contents"
 
 
-async def test_an_fd_is_used_only_as_it_was_opened(vol: Volume) -> None:
+async def test_access_against_open_mode_fails_with_ebadf(vol: Volume) -> None:
     async with vol.open("/f", "wb") as file:
         with pytest.raises(OSError) as caught:
             await file.read()
@@ -197,14 +195,14 @@ async def test_an_fd_is_used_only_as_it_was_opened(vol: Volume) -> None:
     await file.close()  # closing twice is no error
 
 
-async def test_a_file_stays_readable_after_its_name_is_gone(vol: Volume) -> None:
+async def test_unlinked_open_file_stays_readable(vol: Volume) -> None:
     await vol.write_bytes("/f", b"still here")
     async with vol.open("/f", "rb") as file:
         await vol.unlink("/f")
         assert await file.read() == b"still here"
 
 
-async def test_a_file_opened_by_await_is_closed_by_hand_or_with_the_volume(vol: Volume) -> None:
+async def test_awaited_file_closes_explicitly_or_with_volume(vol: Volume) -> None:
     file = await vol.open("/f", "wb")
     await file.write(b"text")
     await file.fsync()
@@ -229,7 +227,7 @@ async def test_files_and_directories_are_synced_by_path(vol: Volume) -> None:
     assert caught.value.filename == "/none"
 
 
-async def test_a_new_file_outlives_a_loss_of_power_once_it_and_its_directory_are_synced(anyio_backend: str) -> None:
+async def test_new_file_survives_power_loss_after_syncing_it_and_parents(anyio_backend: str) -> None:
     bricks = Memory("a"), Memory("b")
     async with volgraph.open(Afr("mirror", bricks)) as vol:
         await vol.mkdir("/d")
@@ -245,7 +243,7 @@ async def test_a_new_file_outlives_a_loss_of_power_once_it_and_its_directory_are
         assert kept == {"/d/kept": b"text"}
 
 
-async def test_new_files_get_the_mode_that_the_umask_leaves(vol: Volume) -> None:
+async def test_new_files_and_directories_respect_umask(vol: Volume) -> None:
     vol._caller.umask = 0o027
     await vol.write_bytes("/f", b"")
     await vol.mkdir("/d")
@@ -255,7 +253,7 @@ async def test_new_files_get_the_mode_that_the_umask_leaves(vol: Volume) -> None
 
 
 @pytest.mark.both_loops
-async def test_two_openers_of_a_new_file_get_the_same_one(vol: Volume) -> None:
+async def test_concurrent_creators_share_one_file(vol: Volume) -> None:
     async with anyio.create_task_group() as tasks:
         for letter in b"ab":
             tasks.start_soon(vol.write_bytes, "/f", bytes([letter]) * 10)
@@ -264,7 +262,7 @@ async def test_two_openers_of_a_new_file_get_the_same_one(vol: Volume) -> None:
     assert await vol.listdir("/") == ["f"]
 
 
-async def test_a_lock_keeps_other_files_out_until_it_is_given_back(scratch: Volume) -> None:
+async def test_range_lock_excludes_other_fds_until_released(scratch: Volume) -> None:
     await scratch.write_bytes("/f", b"")
     async with scratch.open("/f", "r+b") as mine, scratch.open("/f", "r+b") as other:
         async with mine.lock(0, 10):
@@ -279,7 +277,7 @@ async def test_a_lock_keeps_other_files_out_until_it_is_given_back(scratch: Volu
 
 
 @pytest.mark.both_loops
-async def test_shared_locks_stand_beside_each_other_and_a_waiter_gets_its_turn(scratch: Volume) -> None:
+async def test_shared_locks_coexist_and_block_writer(scratch: Volume) -> None:
     await scratch.write_bytes("/f", b"")
     order = []
     waiting = anyio.Event()
@@ -301,7 +299,7 @@ async def test_shared_locks_stand_beside_each_other_and_a_waiter_gets_its_turn(s
     assert order == ["readers", "writer"]
 
 
-async def test_closing_a_file_gives_its_locks_back(scratch: Volume) -> None:
+async def test_close_releases_locks(scratch: Volume) -> None:
     await scratch.write_bytes("/f", b"")
     holder = await scratch.open("/f", "r+b")
     async with holder.lock():
@@ -311,7 +309,7 @@ async def test_closing_a_file_gives_its_locks_back(scratch: Volume) -> None:
 
 
 @pytest.mark.both_loops
-async def test_a_long_run_of_ready_answers_leaves_room_for_other_tasks(scratch: Volume) -> None:
+async def test_long_run_of_synchronous_fops_yields_to_other_tasks(scratch: Volume) -> None:
     turns = 0
     done = False
 

@@ -1,4 +1,4 @@
-"""Small files are made whole, in one step, wherever the volume can."""
+"""A small file is created together with its contents, in one fop, where the volume supports that."""
 
 import os
 import stat
@@ -22,11 +22,11 @@ from volgraph.translators.storage.posix import Posix
 pytestmark = pytest.mark.anyio
 
 GFID = Gfid(bytes(range(16)))
-PLACE = Loc(parent=ROOT_GFID, name=b"f")
+LOC = Loc(parent=ROOT_GFID, name=b"f")
 
 
-class Seen(Memory):
-    """Notes the fops that make and fill files, and takes contents all the same."""
+class RecordingBrick(Memory):
+    """Records the fops that create and write files, and still accepts inline contents."""
 
     features = Memory.features
 
@@ -66,7 +66,7 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
 @pytest.mark.parametrize("tree", [pytest.param(tree, marks=as_root if tree == "xattr" else ()) for tree in TREES])
-async def test_a_small_file_gets_contents_mode_and_times_with_its_name(tree: str, tmp_path: Path) -> None:
+async def test_inline_create_sets_contents_mode_and_times(tree: str, tmp_path: Path) -> None:
     source = tmp_path / "source"
     source.write_bytes(b"text" * 1000)
     source.chmod(0o640)
@@ -87,8 +87,8 @@ async def test_a_small_file_gets_contents_mode_and_times_with_its_name(tree: str
         assert (found.st_atime_ns, found.st_mtime_ns) == (-5_000_000_001, 10**18 + 1)
 
 
-async def test_one_fop_is_enough_for_a_new_file_and_an_old_one_is_opened() -> None:
-    disks = [Seen("a"), Seen("b")]
+async def test_only_new_small_file_is_written_with_one_fop() -> None:
+    disks = [RecordingBrick("a"), RecordingBrick("b")]
     async with volgraph.open(Afr("mirror", disks)) as vol:
         await vol.write_bytes("/f", b"one")
         assert [disk.fops for disk in disks] == [["mknod"]] * 2
@@ -99,7 +99,7 @@ async def test_one_fop_is_enough_for_a_new_file_and_an_old_one_is_opened() -> No
         assert await vol.read_bytes("/f") == b"two"
 
 
-async def test_a_translator_that_changes_writes_gets_every_write() -> None:
+async def test_translator_that_changes_writes_gets_every_write() -> None:
     class Crypt(Translator):
         async def writev(self, call: Call, fd: Any, data: Any, *rest: Any) -> Any:
             return await self.child.writev(call, fd, bytes(each ^ 1 for each in data), *rest)
@@ -131,15 +131,17 @@ def stored(disk: Memory, path: str) -> bytes:
 
 
 @pytest.mark.parametrize("base", [Memory, Afr, Unify, "a decorator"])
-async def test_a_cipher_sees_small_files_wherever_its_fops_come_from(base: Any) -> None:
+async def test_writev_from_mixin_or_decorator_sees_small_files(base: Any) -> None:
     disk = Memory("disk")
     if base == "a decorator":
 
-        class Late(Translator):
+        class Decorated(Translator):
             pass
 
-        Late.writev = lambda self, call, fd, data, *rest: self.child.writev(call, fd, bytes(data).swapcase(), *rest)
-        top = Late("top", [disk])
+        Decorated.writev = lambda self, call, fd, data, *rest: self.child.writev(
+            call, fd, bytes(data).swapcase(), *rest
+        )
+        top = Decorated("top", [disk])
     elif base is Memory:
         top = disk = type("Mixed", (Swapping, Memory), {})("disk")
     else:
@@ -151,17 +153,17 @@ async def test_a_cipher_sees_small_files_wherever_its_fops_come_from(base: Any) 
 
 
 @pytest.mark.parametrize("fop", ["setattr", "setxattr", "fsetxattr"])
-def test_a_brick_that_wants_to_see_attributes_takes_no_whole_files(fop: str) -> None:
+def test_overriding_attribute_fops_disables_inline_contents(fop: str) -> None:
     assert features_of(Memory("plain")).inline_contents
     assert not features_of(type("Own", (Memory,), {fop: lambda *args: None})("own")).inline_contents
 
 
 @pytest.mark.parametrize("ciphers", ["ab", "a", "b"])
-async def test_a_heal_reads_and_writes_small_files_through_ciphers_below_the_mirror(ciphers: str) -> None:
+async def test_heal_of_small_files_passes_through_replica_ciphers(ciphers: str) -> None:
     disks = {name: Memory(name) for name in "ab"}
     cipher = type("Cipher", (Swapping, Translator), {})
-    copies = [cipher(f"on-{name}", [disk]) if name in ciphers else disk for name, disk in disks.items()]
-    async with volgraph.open(Afr("mirror", copies, self_heal_daemon=False)) as vol:
+    replicas = [cipher(f"on-{name}", [disk]) if name in ciphers else disk for name, disk in disks.items()]
+    async with volgraph.open(Afr("mirror", replicas, self_heal_daemon=False)) as vol:
         await vol.write_bytes("/old", b"first")
         disks["b"].crash()
         await vol.write_bytes("/old", b"second")
@@ -172,7 +174,7 @@ async def test_a_heal_reads_and_writes_small_files_through_ciphers_below_the_mir
         assert [stored(disks["b"], path) for path in ("/old", "/new")] == wanted.split()
 
 
-async def test_a_full_copy_misses_the_file_and_gets_it_by_a_heal() -> None:
+async def test_full_replica_gets_missed_small_file_by_heal() -> None:
     disks = [Memory("a"), Memory("b", size_limit=2 * 4096)]
 
     def on_b() -> bytes:
@@ -189,7 +191,7 @@ async def test_a_full_copy_misses_the_file_and_gets_it_by_a_heal() -> None:
         assert on_b() == b"x" * 9000
 
 
-async def test_a_time_that_fits_no_64_bits_is_kept(tmp_path: Path) -> None:
+async def test_timestamp_beyond_64_bit_nanoseconds_is_preserved(tmp_path: Path) -> None:
     (tmp_path / "source").write_bytes(b"text")
     os.utime(tmp_path / "source", ns=(10**19, 10**19))  # in 2286
     async with volgraph.open(Memory("m")) as vol:
@@ -198,7 +200,7 @@ async def test_a_time_that_fits_no_64_bits_is_kept(tmp_path: Path) -> None:
 
 
 @as_root
-async def test_in_a_set_group_id_folder_the_group_is_that_of_the_folder(tmp_path: Path) -> None:
+async def test_small_file_inherits_group_of_setgid_directory(tmp_path: Path) -> None:
     async with volgraph.open(posix(tmp_path, "xattr")) as vol:
         await vol.mkdir("/d")
         await vol.chown("/d", 0, 7)
@@ -219,35 +221,35 @@ async def test_in_a_set_group_id_folder_the_group_is_that_of_the_folder(tmp_path
     ],
 )
 @pytest.mark.parametrize("brick", ["memory", "sidecar"])
-async def test_a_client_that_sends_nonsense_makes_no_file(sent: dict[str, Any], brick: str, tmp_path: Path) -> None:
+async def test_malformed_inline_contents_create_no_file(sent: dict[str, Any], brick: str, tmp_path: Path) -> None:
     async with volgraph.open(TREES[brick](tmp_path)) as vol:
         with pytest.raises(OSError, match="Invalid argument"):
-            await vol.graph.top.mknod(Call(xdata={"gfid-req": GFID, **sent}), PLACE, stat.S_IFREG | 0o600, 0, 0)
+            await vol.graph.top.mknod(Call(xdata={"gfid-req": GFID, **sent}), LOC, stat.S_IFREG | 0o600, 0, 0)
         assert await vol.listdir("/") == []
 
 
 @pytest.mark.parametrize("brick", ["memory", "sidecar"])
-async def test_only_root_gives_a_new_file_to_others(brick: str, tmp_path: Path) -> None:
+async def test_inline_create_for_another_owner_requires_root(brick: str, tmp_path: Path) -> None:
     async with volgraph.open(TREES[brick](tmp_path)) as vol:
         await vol.chmod("/", 0o777)
         call = Call(uid=5, gid=5, xdata={"gfid-req": GFID, **InlineFile(b"", uid=6).xdata})
         with pytest.raises(PermissionError):
-            await vol.graph.top.mknod(call, PLACE, stat.S_IFREG | 0o600, 0, 0)
+            await vol.graph.top.mknod(call, LOC, stat.S_IFREG | 0o600, 0, 0)
         assert await vol.listdir("/") == []
 
 
-@pytest.mark.parametrize(("disks", "passing_on"), [("ab", "a"), ("ab", "b"), ("abc", "bc"), ("abc", "a")])
-async def test_all_get_the_file_if_only_some_pass_on_a_group(disks: str, passing_on: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("disks", "setgid"), [("ab", "a"), ("ab", "b"), ("abc", "bc"), ("abc", "a")])
+async def test_all_replicas_get_file_when_setgid_bits_differ(disks: str, setgid: str, tmp_path: Path) -> None:
     for name in disks:
         (tmp_path / name).mkdir()
-        (tmp_path / name).chmod(0o2775 if name in passing_on else 0o775)
-    copies = [Posix(name, directory=str(tmp_path / name)) for name in disks]
-    async with volgraph.open(Afr("mirror", copies, self_heal_daemon=False)) as vol:
+        (tmp_path / name).chmod(0o2775 if name in setgid else 0o775)
+    replicas = [Posix(name, directory=str(tmp_path / name)) for name in disks]
+    async with volgraph.open(Afr("mirror", replicas, self_heal_daemon=False)) as vol:
         await vol.write_bytes("/f", b"data")
     assert [(tmp_path / name / "f").read_bytes() for name in disks] == [b"data"] * len(disks)
 
 
-async def test_a_pool_knows_size_and_time_of_a_whole_file_while_its_disk_is_away(tmp_path: Path) -> None:
+async def test_pool_stats_small_file_while_its_brick_is_offline(tmp_path: Path) -> None:
     def pool() -> Unify:
         first, second, names = (Posix(name, directory=str(tmp_path / name)) for name in "abn")
         return Unify("pool", [first, second], namespace=names, scheduler="rr")
@@ -268,11 +270,11 @@ async def test_a_pool_knows_size_and_time_of_a_whole_file_while_its_disk_is_away
         assert await listed(vol) == before
 
 
-def test_a_copy_that_is_read_past_a_cipher_is_said_to_be(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_cp_from_replica_warns_when_bypassing_transform(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "a").mkdir()
     disk = f"volume a\n  type storage/posix\n  option directory {tmp_path}/a\nend-volume\n"
-    for kind, said in (("features/shard", True), ("cluster/afr", False)):
+    for kind, warns in (("features/shard", True), ("cluster/afr", False)):
         (tmp_path / "v.vol").write_text(f"{disk}volume top\n  type {kind}\n  subvolumes a\nend-volume\n")
         (tmp_path / "a/f").write_text("stored")
         assert main(["cp", "--copy", "a", f"{tmp_path}/v.vol:/f", str(tmp_path / "out")]) == 0
-        assert ("a is read as stored, bypassing top" in capsys.readouterr().err) is said
+        assert ("a is read as stored, bypassing top" in capsys.readouterr().err) is warns

@@ -10,8 +10,8 @@ from volgraph.vfs.portal import LoopThread
 
 
 @pytest.mark.parametrize("kind", [TimeoutError, InterruptedError, RuntimeError, LookupError])
-def test_the_call_is_cancelled_on_its_loop_whatever_the_handler_raises(kind):
-    """Else an interrupted write would go on beside the next one."""
+def test_exception_in_signal_handler_cancels_running_call(kind):
+    """Otherwise an interrupted write would run concurrently with the next one."""
     ends, ended, waiting = [], threading.Event(), threading.get_ident()
 
     def handler(*_):

@@ -1,5 +1,4 @@
-"""Of several clients that give one file the same new name, one succeeds. That is how workers claim the jobs of a
-queue."""
+"""Of several identical concurrent renames, exactly one succeeds. Workers rely on that to claim jobs."""
 
 from functools import partial
 from random import Random
@@ -26,13 +25,13 @@ async def by_path(vol, job):
 
 
 async def by_fop(vol, job):
-    """As the mount, and the clients of a server, ask for it."""
+    """Rename without gfids, as a mount and the clients of a server do."""
     await vol.graph.top.rename(Call(), *(Loc(parent=ROOT_GFID, name=name.encode()) for name in (job, f"{job}-done")))
 
 
 @pytest.mark.parametrize("rename", [by_path, by_fop])
 @pytest.mark.parametrize("stack", STACKS)
-def test_one_worker_gets_each_job(stack, rename):
+def test_exactly_one_concurrent_rename_succeeds(stack, rename):
     async def claim(vol, job, turns, claimed):
         for _ in range(turns):
             await anyio.lowlevel.checkpoint()
@@ -43,7 +42,7 @@ def test_one_worker_gets_each_job(stack, rename):
             pass
 
     async def main():
-        gates, chance, claimed = [Gate(f"c{n}", (Memory(f"m{n}"),)) for n in range(3)], Random(1), []
+        gates, rng, claimed = [Gate(f"c{n}", (Memory(f"m{n}"),)) for n in range(3)], Random(1), []
         async with volgraph.open(STACKS[stack](gates), seams=testing.simulated(1)) as vol:
             for number, gate in enumerate(gates):
                 gate.dither = Random(number)
@@ -51,7 +50,7 @@ def test_one_worker_gets_each_job(stack, rename):
                 await vol.write_bytes(job, b"work")
                 async with anyio.create_task_group() as workers:
                     for _ in range(8):
-                        workers.start_soon(claim, vol, job, chance.randrange(150), claimed)
+                        workers.start_soon(claim, vol, job, rng.randrange(150), claimed)
         return claimed
 
     jobs = [f"job-{number}" for number in range(25)]

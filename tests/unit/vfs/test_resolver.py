@@ -25,7 +25,7 @@ async def vol(tmp_path: Path) -> AsyncIterator[volgraph.Volume]:
 
 
 @pytest.mark.parametrize("path", ["/d/f", "d/f", Path("/d/f"), b"/d/f", "./d/f", "//d/f", "/d/../d/./f", "/d/link"])
-async def test_each_way_to_write_a_path_leads_to_the_file(vol: volgraph.Volume, path: str) -> None:
+async def test_equivalent_path_spellings_resolve_to_same_file(vol: volgraph.Volume, path: str) -> None:
     for _ in range(3):  # the first call fills the caches
         assert (await vol.stat(path)).st_size == 4
         assert await vol.read_bytes(path) == b"text"
@@ -42,7 +42,7 @@ async def test_errors_name_the_path(vol: volgraph.Volume, path: str, code: int) 
         assert (caught.value.errno, caught.value.filename) == (code, path)
 
 
-async def test_a_name_that_is_free_is_not_moved(vol: volgraph.Volume) -> None:
+async def test_rename_of_missing_file_fails_without_effect(vol: volgraph.Volume) -> None:
     for new in ("/d/other", "/d/f") * 2:
         with pytest.raises(FileNotFoundError):
             await vol.rename("/d/free", new)

@@ -1,5 +1,4 @@
-"""What stands at a path is told at once by bricks that can, and a path costs one round to a server. The answers are
-always those of lookups."""
+"""Local bricks resolve a path synchronously, and a server in one round trip. The results match those of lookups."""
 
 import errno
 import os
@@ -27,35 +26,37 @@ from volgraph.translators.storage.posix.fops.times import KEY, Stamp, Times
 DEEP = "/1/2/3/4/5/6"
 
 
-def posix(folder: Path, name: str, **options: Any) -> Posix:
-    (folder / name).mkdir(exist_ok=True)
-    return Posix(name, directory=str(folder / name), **options)
+def posix(directory: Path, name: str, **options: Any) -> Posix:
+    (directory / name).mkdir(exist_ok=True)
+    return Posix(name, directory=str(directory / name), **options)
 
 
-def copies(folder: Path, names: str = "ab") -> list[Translator]:
-    return [posix(folder, name) for name in names]
+def replicas(directory: Path, names: str = "ab") -> list[Translator]:
+    return [posix(directory, name) for name in names]
 
 
 STACKS = {
-    "a brick": lambda folder: posix(folder, "a"),
-    "a brick with a sidecar": lambda folder: posix(folder, "a", metadata="sidecar"),
-    "a mirror": lambda folder: Afr("mirror", copies(folder)),
-    "a mirror of mirrors": lambda folder: Afr("m", [Afr("n", copies(folder)), Afr("o", copies(folder, "cd"))]),
-    "a union": lambda folder: Unify("all", copies(folder), namespace=posix(folder, "names")),
-    "a union of mirrors": lambda folder: Unify(
-        "all", [Afr("m", copies(folder)), Afr("n", copies(folder, "cd"))], namespace=posix(folder, "names")
+    "a brick": lambda directory: posix(directory, "a"),
+    "a brick with a sidecar": lambda directory: posix(directory, "a", metadata="sidecar"),
+    "a mirror": lambda directory: Afr("mirror", replicas(directory)),
+    "a mirror of mirrors": lambda directory: Afr(
+        "m", [Afr("n", replicas(directory)), Afr("o", replicas(directory, "cd"))]
+    ),
+    "a union": lambda directory: Unify("all", replicas(directory), namespace=posix(directory, "names")),
+    "a union of mirrors": lambda directory: Unify(
+        "all", [Afr("m", replicas(directory)), Afr("n", replicas(directory, "cd"))], namespace=posix(directory, "names")
     ),
 }
 
 
 @attrs.define
-class Counted:
+class LookupCounter:
     """How many lookups have reached the top node."""
 
     count: int = 0
 
     @classmethod
-    def on(cls, top: Translator) -> "Counted":
+    def on(cls, top: Translator) -> "LookupCounter":
         counted, lookup = cls(), top.lookup
 
         def looked_up(*args: Any) -> Any:
@@ -68,12 +69,12 @@ class Counted:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("stack", STACKS)
-async def test_a_path_that_was_walked_once_is_looked_up_no_more(stack: str, tmp_path: Path) -> None:
+async def test_cached_path_needs_no_lookups(stack: str, tmp_path: Path) -> None:
     async with volgraph.open(STACKS[stack](tmp_path)) as vol:
         await vol.makedirs(DEEP)
         await vol.write_bytes(f"{DEEP}/x", b"x")
         await vol.stat(f"{DEEP}/x")
-        lookups = Counted.on(vol.graph.top)
+        lookups = LookupCounter.on(vol.graph.top)
         for _ in range(3):
             assert (await vol.stat(f"{DEEP}/x")).st_size == 1
             assert await vol.read_bytes(f"{DEEP}/x") == b"x"
@@ -85,20 +86,20 @@ async def test_a_path_that_was_walked_once_is_looked_up_no_more(stack: str, tmp_
 
 
 @pytest.mark.anyio
-async def test_a_volume_that_cannot_be_changed_tells_at_once_too(tmp_path: Path) -> None:
+async def test_read_only_volume_resolves_without_lookups(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / "x").write_bytes(b"x")
     async with volgraph.open(ReadOnly("r", [posix(tmp_path, "a")])) as vol:
         await vol.stat("/x")  # now it has a gfid
         await vol.stat("/x")
-        lookups = Counted.on(vol.graph.top)
+        lookups = LookupCounter.on(vol.graph.top)
         assert await vol.read_bytes("/x") == b"x"
         assert lookups.count == 0
 
 
 @pytest.mark.anyio
 @pytest.mark.skipif("xattr" not in MODES, reason="NOT RUN: GlusterFS's brick format (needs root)")
-async def test_the_times_of_glusterfs_clients_are_told_at_once_too(tmp_path: Path) -> None:
+async def test_fast_path_returns_glusterfs_timestamps(tmp_path: Path) -> None:
     brick = posix(tmp_path, "a", metadata="xattr")
     os.setxattr(tmp_path / "a", KEY, Times(10**18, 10**18, 10**18).packed())
     async with volgraph.open(brick) as vol:
@@ -106,14 +107,14 @@ async def test_the_times_of_glusterfs_clients_are_told_at_once_too(tmp_path: Pat
         making = Call(xdata={"gfid-req": vol.graph.seams.new_gfid()}, stamp_ns=2 * 10**18, stamp_flags=Stamp.ALL)
         await brick.mknod(making, Loc(parent=ROOT_GFID, name=b"x"), 0o100644, 0, 0)
         await vol.stat("/x")
-        lookups = Counted.on(brick)
+        lookups = LookupCounter.on(brick)
         assert (await vol.stat("/x")).st_mtime_ns == 2 * 10**18
         assert lookups.count == 0
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("stack", STACKS)
-async def test_a_folder_that_moves_takes_its_names_along(stack: str, tmp_path: Path) -> None:
+async def test_directory_rename_invalidates_cached_paths(stack: str, tmp_path: Path) -> None:
     async with volgraph.open(STACKS[stack](tmp_path)) as vol:
         await vol.makedirs("/a/b/c")
         await vol.write_bytes("/a/b/c/x", b"old")
@@ -130,12 +131,12 @@ async def test_a_folder_that_moves_takes_its_names_along(stack: str, tmp_path: P
         assert await vol.read_bytes("/z/c/x") == b"new"
 
 
-# --- a copy goes and comes, and is healed -----------------------------------------------------------------------------
+# --- outage and heal -------------------- -----------------------------------------------------------------------------
 
 
 @pytest.mark.anyio
-async def test_a_heal_between_two_calls(tmp_path: Path) -> None:
-    a, b = copies(tmp_path)
+async def test_paths_resolve_correctly_through_outage_and_heal(tmp_path: Path) -> None:
+    a, b = replicas(tmp_path)
     assert isinstance(b, Posix)
     async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as vol:
         await vol.mkdir("/d")
@@ -159,7 +160,7 @@ async def test_a_heal_between_two_calls(tmp_path: Path) -> None:
         await check()
         assert (await vol.heal()).clean
         await check()
-        lookups = Counted.on(vol.graph.top)
+        lookups = LookupCounter.on(vol.graph.top)
         await check()
         assert lookups.count == 0
 
@@ -168,38 +169,38 @@ async def test_a_heal_between_two_calls(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("copy", ["ab", "a"])
-def test_a_folder_that_may_not_be_searched(copy: str) -> None:
-    """Of an ordinary user's bricks: the kernel checks each directory on the way."""
+def test_cached_path_through_unsearchable_directory_fails_with_eacces(copy: str) -> None:
+    """On the bricks of an unprivileged user, the kernel checks each ancestor."""
 
-    async def main(folder: Path) -> list[int]:
+    async def main(directory: Path) -> list[int]:
         found = []
-        async with volgraph.open(Afr("mirror", copies(folder, copy))) as vol:
+        async with volgraph.open(Afr("mirror", replicas(directory, copy))) as vol:
             await vol.makedirs("/a/b/c")
             await vol.write_bytes("/a/b/c/x", b"x")
             await vol.stat("/a/b/c/x")
             for closed in ("/a/b/c", "/a/b", "/a"):
                 await vol.chmod(closed, 0o600)
-                for ask in (vol.stat, vol.read_bytes, vol.unlink):
+                for method in (vol.stat, vol.read_bytes, vol.unlink):
                     try:
-                        await ask("/a/b/c/x")
+                        await method("/a/b/c/x")
                     except OSError as error:
                         found.append(error.errno or 0)
                 await vol.chmod(closed, 0o700)
                 await vol.stat("/a/b/c/x")
         return found
 
-    with users_folder() as folder:
-        told = in_a_process_of_its_own(lambda: str(anyio.run(main, folder)))
-    assert told == str([errno.EACCES] * 9)
+    with users_folder() as directory:
+        output = in_a_process_of_its_own(lambda: str(anyio.run(main, directory)))
+    assert output == str([errno.EACCES] * 9)
 
 
-# --- many tasks at once -----------------------------------------------------------------------------------------------
+# --- concurrency ------ -----------------------------------------------------------------------------------------------
 
 
 class Checked(Afr):
-    """Each answer that is told at once is compared with that of a lookup at the same moment."""
+    """Compares each fast-path result with a lookup at the same moment."""
 
-    answers = 0
+    comparisons = 0
 
     def features(self, inherited: Features) -> Features:
         return super().features(inherited)._replace(resolve=self.checked_resolve)
@@ -224,16 +225,18 @@ class Checked(Afr):
                 looking.close()  # it waits for something, and others may change the name meanwhile
                 return found
             assert (there.gfid, there.size) == (found.gfid, found.size), path
-            Checked.answers += 1
+            Checked.comparisons += 1
         return found
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_many_tasks_of_which_some_are_cancelled(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fast_path_matches_lookup_under_concurrency_and_cancellation(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("volgraph.vfs.client.FOPS_BEFORE_YIELD", 1)
-    before = Checked.answers
+    before = Checked.comparisons
     paths = [f"/{a}{b}" for a in ("", "d/", "e/", "d/f/") for b in ("x", "y", "f")]
-    a, b = copies(tmp_path)
+    a, b = replicas(tmp_path)
     assert isinstance(b, Posix)
 
     async def work(vol: volgraph.Volume, rng: random.Random) -> None:
@@ -263,14 +266,14 @@ def test_many_tasks_of_which_some_are_cancelled(seed: int, tmp_path: Path, monke
             await anyio.sleep(60)
             for path in paths:  # no name stays unknown because a caller was cancelled
                 await vol.exists(path)
-            lookups = Counted.on(vol.graph.top)
+            lookups = LookupCounter.on(vol.graph.top)
             for path in paths:
                 if await vol.exists(os.path.dirname(path)):
                     await vol.exists(path)
             assert lookups.count == 0
 
     testing.run(main, seed=seed)
-    assert Checked.answers > before + 100
+    assert Checked.comparisons > before + 100
 
 
 # --- servers ----------------------------------------------------------------------------------------------------------
@@ -292,8 +295,8 @@ async def served(clients: int = 1, seed: int = 1) -> AsyncIterator[list[volgraph
         yield volumes
 
 
-class Far(Translator):
-    """Each answer takes a second."""
+class SlowRemote(Translator):
+    """Delays each fop by a second."""
 
     remote = True
 
@@ -302,9 +305,11 @@ class Far(Translator):
         return await super().relay(fop, *args, **kwargs)
 
 
-def test_a_path_costs_one_round_to_a_server_however_deep_it_is() -> None:
+def test_remote_path_of_any_depth_costs_one_round_trip() -> None:
     async def main() -> list[float]:
-        async with volgraph.open(Afr("mirror", [Far("a", [Memory("m")]), Far("b", [Memory("n")])]), wait=60) as vol:
+        async with volgraph.open(
+            Afr("mirror", [SlowRemote("a", [Memory("m")]), SlowRemote("b", [Memory("n")])]), wait=60
+        ) as vol:
             await vol.makedirs(DEEP)
             await vol.write_bytes(f"{DEEP}/x", b"x")
             await anyio.sleep(5)
@@ -319,9 +324,9 @@ def test_a_path_costs_one_round_to_a_server_however_deep_it_is() -> None:
     assert testing.run(main, seed=1).value == [1, 1, 1, 1]
 
 
-def test_a_rename_looks_for_both_paths_at_the_same_time() -> None:
+def test_rename_resolves_both_paths_concurrently() -> None:
     async def main() -> float:
-        async with volgraph.open(Far("a", [Memory("m")]), wait=60) as vol:
+        async with volgraph.open(SlowRemote("a", [Memory("m")]), wait=60) as vol:
             await vol.makedirs(DEEP)
             await vol.write_bytes("/x", b"x")
             await vol.exists(DEEP)
@@ -332,7 +337,7 @@ def test_a_rename_looks_for_both_paths_at_the_same_time() -> None:
     assert testing.run(main, seed=1).value == 2
 
 
-def test_what_another_client_has_moved_is_found_by_one_name_after_the_other() -> None:
+def test_cached_path_notices_rename_by_another_client() -> None:
     async def main() -> None:
         async with served(clients=2) as [vol, other]:
             await vol.makedirs("/a/b/c")

@@ -1,4 +1,4 @@
-"""What a program gets to see when a translator raises an error with a text alone."""
+"""What the caller sees when a translator raises an OSError without an errno."""
 
 import errno
 import io
@@ -10,8 +10,8 @@ from volgraph import Translator
 from volgraph.translators import Afr, Client, Memory, Server
 
 
-class Refusing(Translator):
-    """Raises `error` where a file is to be made."""
+class RaisingCreate(Translator):
+    """Raises `error` from create."""
 
     error: Exception
 
@@ -31,13 +31,13 @@ class Hiding(Translator):
 
 
 def refusing(error, name="policy"):
-    policy = Refusing(name, [Memory(f"{name}-disk")])
+    policy = RaisingCreate(name, [Memory(f"{name}-disk")])
     policy.error = error
     return policy
 
 
 @pytest.mark.parametrize(
-    ("error", "code", "said"),
+    ("error", "code", "message"),
     [
         (PermissionError("use /scratch"), errno.EACCES, "use /scratch"),
         (Quota("use /scratch"), errno.EACCES, "use /scratch"),
@@ -49,20 +49,20 @@ def refusing(error, name="policy"):
     ],
 )
 @pytest.mark.parametrize("over", [lambda make: make("a"), lambda make: Afr("mirror", [make("a"), make("b")])])
-def test_an_error_with_a_text_alone_keeps_it_and_has_the_errno_of_its_class(error, code, said, over):
+def test_error_without_errno_gets_errno_of_its_class(error, code, message, over):
     with volgraph.open_sync(over(lambda name: refusing(error, name))) as volume, pytest.raises(type(error)) as caught:
         volume.write_bytes("/x", b"1")
 
-    assert (caught.value.errno, str(caught.value)) == (code, f"[Errno {code}] {said}: '/x'")
+    assert (caught.value.errno, str(caught.value)) == (code, f"[Errno {code}] {message}: '/x'")
 
 
-def test_a_name_that_is_hidden_with_a_text_alone_is_a_free_name():
+def test_file_not_found_without_errno_counts_as_missing():
     with volgraph.open_sync(Hiding("policy", [Memory("disk")])) as volume:
         assert not volume.exists("/hidden")
         volume.write_bytes("/hidden", b"made all the same")
 
 
-def test_a_client_of_a_server_gets_the_same_errno():
+def test_inferred_errno_reaches_remote_client():
     policy = refusing(PermissionError("use /scratch"))
     server = Server("server", [policy], listen_port=0, bind_address="127.0.0.1", auth={"policy": "*"})
     with volgraph.open_sync(server):

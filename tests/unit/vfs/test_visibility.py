@@ -1,4 +1,4 @@
-"""What a program reads while another one replaces a table."""
+"""What an fsspec reader sees while another process replaces a table."""
 
 from contextlib import closing
 
@@ -19,7 +19,7 @@ def fs(spec):
         yield opened
 
 
-def test_a_glob_finds_nothing_that_a_killed_transaction_has_left_unless_it_asks_for_dots(fs):
+def test_glob_hides_transaction_leftovers_unless_pattern_names_them(fs):
     held, removed = "/d/2026/.a.csv.dcf9057d5cca", "/d/.2025.0123456789ab.removed"
     fs.pipe({"/d/2026/a.csv": b"1", "/d/2026/.profile": b"2", held: b"3", f"{removed}/a.csv": b"4"})
 
@@ -29,7 +29,7 @@ def test_a_glob_finds_nothing_that_a_killed_transaction_has_left_unless_it_asks_
     assert fs.glob(f"{removed}/*") == [f"{removed}/a.csv"]
 
 
-def test_a_transaction_removes_by_a_pattern_what_it_has_written(fs):
+def test_glob_removal_in_transaction_includes_its_own_writes(fs):
     fs.pipe("/d/old", b"1")
     with fs.transaction:
         fs.pipe("/d/new", b"2")
@@ -39,7 +39,7 @@ def test_a_transaction_removes_by_a_pattern_what_it_has_written(fs):
 
 
 @pytest.mark.parametrize("target", ["../a.csv", "/a.csv", "other"])
-def test_a_transaction_writes_the_file_behind_a_symlink(fs, target):
+def test_transaction_writes_through_symlink(fs, target):
     fs.pipe("/a.csv", b"old")
     fs.mkdir("/links")
     fs.volume.symlink("../a.csv", "/links/other")
@@ -52,9 +52,9 @@ def test_a_transaction_writes_the_file_behind_a_symlink(fs, target):
     assert fs.islink("/links/newest.csv")
 
 
-@pytest.mark.parametrize("comes", [True, False], ids=["another takes its place", "its place is empty"])
+@pytest.mark.parametrize("is_replaced", [True, False], ids=["replaced", "removed"])
 @pytest.mark.parametrize("moment", ["/t", "/t/c=1"])
-def test_pyarrow_lists_no_part_of_a_table_that_is_moved_meanwhile(fs, monkeypatch, moment, comes):
+def test_pyarrow_never_lists_part_of_concurrently_moved_table(fs, monkeypatch, moment, is_replaced):
     arrow = pytest.importorskip("pyarrow.fs")
     fs.pipe({"/t/c=0/old": b"", "/t/c=1/old": b"", "/new/c=2/new": b""})
     real = fs._ls
@@ -62,7 +62,7 @@ def test_pyarrow_lists_no_part_of_a_table_that_is_moved_meanwhile(fs, monkeypatc
     async def moved_first(path, **how):
         if path == moment and await fs._exists("/new") and not await fs._exists("/old"):
             await fs._mv("/t", "/old")
-            if comes:
+            if is_replaced:
                 await fs._mv("/new", "/t")
         return await real(path, **how)
 
@@ -71,7 +71,7 @@ def test_pyarrow_lists_no_part_of_a_table_that_is_moved_meanwhile(fs, monkeypatc
         return [each.path for each in found if each.is_file]
 
     monkeypatch.setattr(fs, "_ls", moved_first)
-    if comes:
+    if is_replaced:
         assert files() == ["/t/c=2/new"]
     else:
         with pytest.raises(FileNotFoundError):

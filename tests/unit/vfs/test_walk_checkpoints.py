@@ -1,4 +1,4 @@
-"""A large tree of local bricks is walked while others work: bricks that answer at once must not keep them waiting."""
+"""Walking a large tree on synchronous bricks must not starve other tasks."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def conflicts(volume: Volume) -> object:
 @pytest.mark.both_loops
 @pytest.mark.anyio
 @pytest.mark.parametrize("walk", [names, objects, conflicts])
-async def test_others_have_their_turn_in_every_directory(walk: Callable[[Volume], Awaitable[object]]) -> None:
+async def test_tree_walk_yields_to_other_tasks_in_every_directory(walk: Callable[[Volume], Awaitable[object]]) -> None:
     async with volgraph.open(Afr("mirror", (Memory("a"), Memory("b")))) as volume:
         for number in range(DIRECTORIES):
             await volume.mkdir(f"/{number}")

@@ -5,9 +5,9 @@ import pytest
 from tests.support.paths import ROOT
 from volgraph.volspec import SpecError, load
 
-FOLDER = ROOT / "tests/support/broken_specs"
+SPECS = ROOT / "tests/support/broken_specs"
 
-# file: what its text alone tells: (line, column, a part of the message), all of it, in order
+# For each file, all its parse errors in order: (line, column, part of the message).
 BROKEN: dict[str, list[tuple[int, int, str]]] = {
     "alias.yaml": [(3, 6, "an alias (*), which a spec cannot have")],
     "back-tick-in-string.vol": [(3, 26, "a back-tick, which would run a command")],
@@ -86,13 +86,13 @@ BROKEN: dict[str, list[tuple[int, int, str]]] = {
     "yaml-in-a-volfile.vol": [(1, 1, "expected `volume`, found 'volumes:'")],
 }
 
-# Files whose text is sound: their error is found when they are linked, and stands in the tests of linking.
-BROKEN_WHEN_LINKED = {path.name for path in FOLDER.glob("link-*")}
+# Files that parse, and fail only when linked. test_link_errors.py covers them.
+BROKEN_WHEN_LINKED = {path.name for path in SPECS.glob("link-*")}
 
 
 @pytest.mark.parametrize("name", sorted(BROKEN))
-def test_a_broken_spec_gives_exactly_its_diagnostics(name: str) -> None:
-    path = FOLDER / name
+def test_broken_spec_gives_exactly_its_diagnostics(name: str) -> None:
+    path = SPECS / name
 
     with pytest.raises(SpecError) as caught:
         load(path)
@@ -106,6 +106,6 @@ def test_a_broken_spec_gives_exactly_its_diagnostics(name: str) -> None:
         assert problem.hint
 
 
-def test_every_broken_example_has_its_place_and_there_are_at_least_40() -> None:
-    assert {path.name for path in FOLDER.iterdir()} == set(BROKEN) | BROKEN_WHEN_LINKED
+def test_diagnostics_table_covers_every_broken_spec() -> None:
+    assert {path.name for path in SPECS.iterdir()} == set(BROKEN) | BROKEN_WHEN_LINKED
     assert len(BROKEN) >= 40

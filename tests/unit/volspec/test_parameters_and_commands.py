@@ -1,4 +1,4 @@
-"""`${name}`, back-ticks, and what no word may hold."""
+"""`${name}` parameters, back-tick commands, and the limits on a word."""
 
 import subprocess
 from pathlib import Path
@@ -57,7 +57,7 @@ def error_of(
         ("${path}", "/from/a/path"),
     ],
 )
-def test_a_parameter_is_filled_in_as_it_is_and_never_read_again(text: str, expected: str, format: str) -> None:
+def test_parameter_is_substituted_literally_without_reparsing(text: str, expected: str, format: str) -> None:
     params: Params = {
         "dir": "/srv",
         "a.b-c_1": "dotted",
@@ -72,7 +72,7 @@ def test_a_parameter_is_filled_in_as_it_is_and_never_read_again(text: str, expec
     assert value_of(text, params, format) == expected
 
 
-def test_a_parameter_fills_names_and_types_too() -> None:
+def test_parameters_are_substituted_in_names_and_types() -> None:
     params = {"x": "a b", "t": "debug/trace"}
 
     vol = parse(
@@ -101,11 +101,11 @@ def test_a_parameter_fills_names_and_types_too() -> None:
         (r"a\b\\c", "yaml", r"a\b\\c"),
     ],
 )
-def test_a_backslash_before_a_parameter_makes_it_text(text: str, format: str, expected: str) -> None:
+def test_backslash_escapes_parameter(text: str, format: str, expected: str) -> None:
     assert value_of(text, {"dir": "/srv"}, format) == expected
 
 
-def test_a_parameter_without_a_value_is_an_error_at_its_place_that_says_how_to_give_it() -> None:
+def test_missing_parameter_error_has_position_and_hint() -> None:
     assert error_of("/srv/${dir}/a", {"dirs": "x"}) == (
         3,
         17,
@@ -118,32 +118,32 @@ def test_a_parameter_without_a_value_is_an_error_at_its_place_that_says_how_to_g
 
 @pytest.mark.parametrize("format", FORMATS)
 @pytest.mark.parametrize("text", ["${", "a${}", "${1}", "${dir", "${a/b}"])
-def test_what_begins_like_a_parameter_and_is_none_is_an_error(text: str, format: str) -> None:
+def test_malformed_parameter_syntax_is_error(text: str, format: str) -> None:
     assert "does not begin a parameter" in error_of(text, {"dir": "x"}, format)[2]
 
 
 @pytest.mark.parametrize("format", FORMATS)
 @pytest.mark.parametrize(("value", "what"), [("a\nb", "a line feed"), ("a\0", "a NUL"), ("\r", "a carriage return")])
-def test_a_parameter_cannot_bring_in_what_no_word_may_hold(value: str, what: str, format: str) -> None:
+def test_parameter_value_with_newline_or_nul_is_rejected(value: str, what: str, format: str) -> None:
     assert error_of("x${p}", {"p": value}, format)[2] == f"the value of the parameter 'p' holds {what}"
 
 
-def test_a_whole_number_stands_as_its_digits() -> None:
+def test_integer_parameter_is_converted_to_text() -> None:
     assert parse(volfile("${port}"), params={"port": 24007}).volumes["a"].option_map["k"] == "24007"
 
 
-def test_a_parameter_that_is_neither_text_nor_a_whole_number_is_a_mistake_of_the_caller() -> None:
+def test_parameter_of_other_type_raises_type_error() -> None:
     with pytest.raises(TypeError):
         parse(volfile("x"), params={"port": None})  # type: ignore[dict-item]
 
 
-def test_bytes_that_parameters_put_together_to_a_character_are_that_character() -> None:
+def test_utf8_bytes_split_across_parameters_are_joined() -> None:
     spec = parse(volfile("${a}${b}"), params={"a": "\udcc3", "b": "\udca9"})
 
     assert spec.volumes["a"].option_map["k"] == "é"
 
 
-def test_without_the_opt_in_a_back_tick_is_an_error_that_names_it_and_nothing_runs() -> None:
+def test_back_tick_without_command_runner_is_error() -> None:
     line, column, message, hint = error_of("x`touch /tmp/canary`")
 
     assert (line, column) == (3, 13)
@@ -151,7 +151,7 @@ def test_without_the_opt_in_a_back_tick_is_an_error_that_names_it_and_nothing_ru
     assert "command_runner=" in hint
 
 
-def test_yaml_knows_no_commands() -> None:
+def test_back_ticks_are_literal_in_yaml() -> None:
     assert value_of("'`date`'", format="yaml") == "`date`"
 
 
@@ -168,20 +168,20 @@ def test_yaml_knows_no_commands() -> None:
         ("``", "<>"),
     ],
 )
-def test_the_callers_runner_gets_the_command_and_its_output_is_part_of_the_word(text: str, expected: str) -> None:
+def test_command_runner_output_is_substituted_into_word(text: str, expected: str) -> None:
     assert value_of(text, {"dir": "/srv"}, command_runner=lambda command: f"<{command}>\n") == expected
 
 
-def test_output_is_never_read_again() -> None:
+def test_command_output_is_not_reparsed() -> None:
     assert value_of("`x`", command_runner=lambda _: '" ${a} end-volume `y` \\') == '" ${a} end-volume `y` \\'
 
 
-def test_a_command_in_a_comment_is_text() -> None:
+def test_command_in_comment_is_not_run() -> None:
     assert value_of("x # `y`", command_runner=lambda _: pytest.fail("run")) == "x"
 
 
 @pytest.mark.parametrize("text", ["`a", "x`a b", '"it`s"', '"it`s" `a`'])
-def test_a_back_tick_not_closed_on_its_line_is_an_error(text: str) -> None:
+def test_unclosed_back_tick_is_error(text: str) -> None:
     found = error_of(text, command_runner=lambda _: "v")
 
     assert found[:3] == (3, 12 + text.index("`"), "a back-tick that is not closed on its line")
@@ -196,14 +196,14 @@ def test_a_back_tick_not_closed_on_its_line_is_an_error(text: str) -> None:
         ("\0", "holds a NUL"),
     ],
 )
-def test_output_has_limits(output: str, fragment: str) -> None:
+def test_oversized_or_multiline_command_output_is_rejected(output: str, fragment: str) -> None:
     assert fragment in error_of("`x`", command_runner=lambda _: output)[2]
 
 
 @pytest.mark.parametrize(
     "error", [OSError("no such program"), subprocess.CalledProcessError(3, "x"), ValueError("bad")]
 )
-def test_a_command_that_fails_is_an_error_and_no_more_are_run(error: Exception) -> None:
+def test_failed_command_is_error_and_stops_later_commands(error: Exception) -> None:
     ran = []
 
     def fail(command: str) -> str:
@@ -217,7 +217,7 @@ def test_a_command_that_fails_is_an_error_and_no_more_are_run(error: Exception) 
     assert ran == ["x"]
 
 
-def test_a_word_is_at_most_a_mebibyte_in_every_form() -> None:
+def test_word_is_at_most_mebibyte_in_every_form() -> None:
     size = 1 << 20
 
     for text in ("x" * size, '"' + "x" * size + '"', '"' + "x" * (size - 1) + '\\""'):
@@ -232,7 +232,7 @@ def test_a_word_is_at_most_a_mebibyte_in_every_form() -> None:
     assert "at most" in error_of("${a}x", {"a": "x" * size})[2]
 
 
-def test_parameters_add_no_more_than_the_size_of_a_file() -> None:
+def test_total_parameter_expansion_is_limited() -> None:
     text = "".join(f"volume a{i} type t option k ${{a}} end-volume\n" for i in range(65))
 
     with pytest.raises(SpecError, match="the parameters add more than") as caught:

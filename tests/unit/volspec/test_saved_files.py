@@ -12,10 +12,10 @@ TEXTS = {
 }
 SAVED = {
     "UTF-8": str.encode,
-    "UTF-8 with a mark": lambda text: codecs.BOM_UTF8 + text.encode(),
+    "UTF-8 with a BOM": lambda text: codecs.BOM_UTF8 + text.encode(),
     "UTF-16, as Notepad saves it": lambda text: codecs.BOM_UTF16_LE + text.replace("\n", "\r\n").encode("utf-16-le"),
     "UTF-16, big-endian": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
-    "UTF-16 without a mark": lambda text: text.encode("utf-16-le"),
+    "UTF-16 without a BOM": lambda text: text.encode("utf-16-le"),
     "Windows line ends": lambda text: text.replace("\n", "\r\n").encode(),
     "old Mac line ends": lambda text: text.replace("\n", "\r").encode(),
 }
@@ -23,7 +23,7 @@ SAVED = {
 
 @pytest.mark.parametrize("form", TEXTS)
 @pytest.mark.parametrize("saved", SAVED)
-def test_every_way_to_save_a_spec_gives_the_same_spec(form, saved, tmp_path):
+def test_spec_parses_in_every_encoding_and_line_ending(form, saved, tmp_path):
     path = tmp_path / f"m.{form}"
     path.write_bytes(SAVED[saved](TEXTS[form]))
     spec = load(path)
@@ -32,13 +32,13 @@ def test_every_way_to_save_a_spec_gives_the_same_spec(form, saved, tmp_path):
     assert spec.volumes["a"].option_map == {"directory": "/srv/ä b"}
 
 
-def test_positions_count_from_the_first_character_behind_the_mark():
+def test_positions_ignore_byte_order_mark():
     with pytest.raises(SpecError) as caught:
         parse("\ufeffvolum a\n type x/y\nend-volume\n")
     assert caught.value.problems[0].position == (1, 1)
 
 
-def test_a_text_that_stops_being_utf16_is_refused_where_it_does():
+def test_invalid_utf16_is_reported_with_position():
     with pytest.raises(SpecError) as caught:
         parse(codecs.BOM_UTF16_LE + "volume a\n ty".encode("utf-16-le") + b"\x00\xdc\x00", "m.vol")
 
@@ -64,7 +64,7 @@ def test_a_text_that_stops_being_utf16_is_refused_where_it_does():
         ),
     ],
 )
-def test_an_error_names_the_character_that_looks_like_another(line, look):
+def test_error_names_lookalike_character(line, look):
     with pytest.raises(SpecError) as caught:
         parse(f"volume a\n  type storage/posix\n{line}\n  oops\nend-volume\n", "m.vol")
 
@@ -73,7 +73,7 @@ def test_an_error_names_the_character_that_looks_like_another(line, look):
     assert first.render().splitlines()[-1] == f"  look: {look}"
 
 
-def test_a_name_may_have_such_characters_and_only_check_speaks_of_them():
+def test_lookalike_characters_in_values_cause_at_most_warning():
     spec = parse("volume a\n type storage/posix\n option directory /srv/M\u00fcller\u2019s\u20132020\nend-volume\n")
     odd = parse("volume a\n type storage/posix\n option directory /srv/\u00a0x\nend-volume\n")
 
@@ -82,8 +82,8 @@ def test_a_name_may_have_such_characters_and_only_check_speaks_of_them():
     assert odd.warnings() == ["volume a: line 3, column 24 is U+00A0 NO-BREAK SPACE: write a plain blank"]
 
 
-def test_yaml_names_a_tab_and_the_fence_of_a_page():
-    for text, said in (
+def test_yaml_error_explains_tab_and_markdown_fence():
+    for text, message in (
         ("volumes:\n  a:\n\t  type: storage/memory\n", "  hint: this line begins with a tab: YAML takes blanks only"),
         (
             "```yaml\nvolumes: {}\n```\n",
@@ -92,4 +92,4 @@ def test_yaml_names_a_tab_and_the_fence_of_a_page():
     ):
         with pytest.raises(SpecError) as caught:
             parse(text, format="yaml")
-        assert caught.value.problems[0].render().splitlines()[-1] == said
+        assert caught.value.problems[0].render().splitlines()[-1] == message

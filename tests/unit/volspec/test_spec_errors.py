@@ -1,4 +1,4 @@
-"""How problems look."""
+"""How spec problems are rendered."""
 
 import pickle
 
@@ -17,7 +17,7 @@ def problems(text: str, filename: str = "mirror.vol") -> list[Problem]:
     return caught.value.problems
 
 
-def test_a_problem_shows_its_line_a_caret_the_volume_and_what_to_write() -> None:
+def test_problem_renders_line_caret_volume_and_hint() -> None:
     (problem,) = problems(TEXT)
 
     assert str(problem) == "mirror.vol:3:13: expected `option`, `subvolumes` or `end-volume`, found 'w'"
@@ -31,7 +31,7 @@ def test_a_problem_shows_its_line_a_caret_the_volume_and_what_to_write() -> None
     assert (problem.file, problem.volume, problem.source_line) == ("mirror.vol", "a", "\toption k\tv w")
 
 
-def test_a_spec_error_is_a_value_error_that_shows_all_and_survives_pickling() -> None:
+def test_spec_error_lists_all_problems_and_can_be_pickled() -> None:
     with pytest.raises(ValueError) as caught:
         parse(TEXT.replace("v w", "`v`") + TEXT)
 
@@ -43,7 +43,7 @@ def test_a_spec_error_is_a_value_error_that_shows_all_and_survives_pickling() ->
     assert copy.problems == error.problems
 
 
-def test_nothing_that_a_terminal_would_act_on_is_shown() -> None:
+def test_rendering_replaces_terminal_control_characters() -> None:
     (problem,) = problems("volume a type t \x1b[31m\udcff end-volume", "a\x1b.vol")
 
     shown = problem.render()
@@ -54,7 +54,7 @@ def test_nothing_that_a_terminal_would_act_on_is_shown() -> None:
     assert shown.splitlines()[1] == "    volume a type t ?[31m? end-volume"
 
 
-def test_a_long_line_is_shown_around_the_place() -> None:
+def test_long_line_is_trimmed_around_error() -> None:
     (problem,) = problems("volume a type t option k " + "x" * 300 + " " + "y" * 300 + " end-volume")
 
     line, caret = problem.render().splitlines()[1:3]
@@ -63,13 +63,13 @@ def test_a_long_line_is_shown_around_the_place() -> None:
     assert caret.index("^") == line.index("y")
 
 
-def test_a_caret_stands_under_its_column_in_a_line_that_ends_in_crlf() -> None:
+def test_caret_is_aligned_in_crlf_line() -> None:
     (problem,) = problems("volume a\r\n  type t\r\n  option k v w\r\nend-volume\r\n")
 
     assert problem.render().splitlines()[1:3] == ["      option k v w", "                 ^"]
 
 
-def test_later_checks_of_a_spec_report_at_its_words() -> None:
+def test_problem_added_after_parsing_has_source_position() -> None:
     spec = parse("volume a\n  type t\nend-volume", "m.vol")
 
     at_type = spec.problem("no such type", spec.volumes["a"].type.position, volume="a", hint="write another")
@@ -90,7 +90,7 @@ def test_later_checks_of_a_spec_report_at_its_words() -> None:
         ("y" * 3_000_000, ["y" * 2_999_999], None),
     ],
 )
-def test_the_nearest_name_is_found_for_a_hint(word: str, candidates: list[str], expected: str | None) -> None:
+def test_nearest_name_is_found_for_hint(word: str, candidates: list[str], expected: str | None) -> None:
     assert nearest(word, candidates) == expected
 
 
@@ -112,14 +112,14 @@ A_YAML = "  a: {type: storage/memory}\n"
         ("volumes:\n" + A_YAML + A_YAML + "  mirror: {type: cluster/afr, subvolumes: [a, b]}\n", "yaml"),
     ],
 )
-def test_a_second_volume_of_one_name_is_not_also_told_as_a_volume_that_is_missing(text: str, form: Format) -> None:
+def test_duplicate_volume_suppresses_missing_subvolume_error(text: str, form: Format) -> None:
     with pytest.raises(SpecError) as caught:
         parse(text, format=form)
 
     assert [problem.message for problem in caught.value.problems] == ["volume 'a' is defined again"]
 
 
-def test_nor_where_an_option_names_the_missing_volume() -> None:
+def test_duplicate_volume_suppresses_missing_namespace_error() -> None:
     text = A + A + "volume u\n  type cluster/unify\n  option namespace b\n  subvolumes a\nend-volume\n"
 
     with pytest.raises(SpecError) as caught:
@@ -139,7 +139,7 @@ def test_nor_where_an_option_names_the_missing_volume() -> None:
         ("volumes:\n  a: {type: storage/posix}\n", "yaml", "add to its options: directory: <path>"),
     ],
 )
-def test_a_hint_is_written_in_the_language_of_the_file(text: str, form: Format, hint: str) -> None:
+def test_hint_uses_syntax_of_spec_format(text: str, form: Format, hint: str) -> None:
     with pytest.raises(SpecError) as caught:
         link(parse(text, format=form))
 

@@ -1,4 +1,4 @@
-"""Wrong volfiles: every error of its own is reported, at its place, and nothing that follows from it."""
+"""Invalid volfiles: each independent error is reported with its position, without follow-on errors."""
 
 import pytest
 
@@ -14,11 +14,11 @@ def diagnostics(text: str | bytes, **arguments: object) -> list[tuple[int, int, 
     return [(*p.position, p.message) for p in caught.value.problems if p.position is not None]
 
 
-def places(text: str) -> list[tuple[int, int]]:
+def positions(text: str) -> list[tuple[int, int]]:
     return [(line, column) for line, column, _ in diagnostics(text)]
 
 
-ALONE = {
+SINGLE_ERRORS = {
     "type without a word": ("volume a\n  type\nend-volume", 2, 3, "`type` needs a type"),
     "subvolumes without names": ("volume a\n type t\n subvolumes\nend-volume", 3, 2, "`subvolumes` needs"),
     "option without a value": ("volume a\n type t\n option k\n option l m\nend-volume", 3, 2, "a value for 'k'"),
@@ -27,7 +27,7 @@ ALONE = {
     "no type, no body": ("volume a end-volume", 1, 8, "volume 'a' has no type"),
     "defined again": (A + A, 4, 8, "volume 'a' is defined again"),
     "volume in a volume": ("volume b\n type t\n" + A, 3, 1, "`volume` inside volume 'b'"),
-    "volume in a volume that goes on": (
+    "volume in a volume that continues": (
         "volume b\n type t\n" + A + " option k v\n subvolumes a\nend-volume\n",
         3,
         1,
@@ -83,9 +83,9 @@ ALONE = {
 }
 
 
-@pytest.mark.parametrize("case", ALONE)
+@pytest.mark.parametrize("case", SINGLE_ERRORS)
 def test_one_mistake_gives_one_diagnostic(case: str) -> None:
-    text, line, column, fragment = ALONE[case]
+    text, line, column, fragment = SINGLE_ERRORS[case]
 
     found = diagnostics(text)
 
@@ -96,15 +96,15 @@ def test_one_mistake_gives_one_diagnostic(case: str) -> None:
 NOT_ENDED = {"option without anything at the end", "no end-volume", "empty", "nothing but blanks and comments"}
 
 
-@pytest.mark.parametrize("case", sorted(set(ALONE) - NOT_ENDED))
-def test_a_mistake_does_not_hide_an_error_in_a_volume_after_it(case: str) -> None:
-    text = ALONE[case][0].rstrip("\n") + "\n"
+@pytest.mark.parametrize("case", sorted(set(SINGLE_ERRORS) - NOT_ENDED))
+def test_error_does_not_hide_error_in_later_volume(case: str) -> None:
+    text = SINGLE_ERRORS[case][0].rstrip("\n") + "\n"
     end = text.count("\n")
 
-    assert (end + 2, 2) in places(text + "volume zz\n type\nend-volume\n")
+    assert (end + 2, 2) in positions(text + "volume zz\n type\nend-volume\n")
 
 
-def test_errors_of_their_own_are_all_reported_in_order_of_position() -> None:
+def test_independent_errors_are_all_reported_in_order() -> None:
     text = """\
 volume a
   type storage/posix
@@ -152,17 +152,17 @@ volume a
         "option",
     ],
 )
-def test_what_seems_absent_is_not_reported_in_a_volume_with_another_error(line: str) -> None:
+def test_syntax_error_suppresses_missing_type_and_end_errors(line: str) -> None:
     found = diagnostics(f"volume a\n{line}\n")
 
     assert [at for at, _, _ in found] == [2]
 
 
-def test_a_child_may_be_a_volume_whose_name_was_lost() -> None:
-    assert places("volume a\\b\n type t\nend-volume\nvolume top\n type t\n subvolumes ab\nend-volume") == [(1, 9)]
+def test_invalid_volume_name_suppresses_undefined_subvolume_error() -> None:
+    assert positions("volume a\\b\n type t\nend-volume\nvolume top\n type t\n subvolumes ab\nend-volume") == [(1, 9)]
 
 
-def test_the_nearest_name_or_the_later_definition_is_in_the_hint() -> None:
+def test_undefined_subvolume_hint_suggests_name_or_reordering() -> None:
     with pytest.raises(SpecError) as caught:
         parse(
             "volume near type t end-volume volume far type t end-volume\n"
@@ -177,7 +177,7 @@ def test_the_nearest_name_or_the_later_definition_is_in_the_hint() -> None:
     ]
 
 
-def test_no_more_than_a_thousand_problems_are_kept_and_the_last_says_so() -> None:
+def test_problems_are_capped_at_thousand_with_notice() -> None:
     found = diagnostics("volume a\n type t\n" + "option k `x`\n" * 3000 + "end-volume")
 
     assert len(found) == 1001
@@ -185,7 +185,7 @@ def test_no_more_than_a_thousand_problems_are_kept_and_the_last_says_so() -> Non
     assert found[-1] == (1002, 10, "there are more errors; the first 1000 are shown")
 
 
-def test_a_graph_built_in_python_is_checked_as_a_text_is() -> None:
+def test_spec_built_in_python_is_validated_like_text() -> None:
     with pytest.raises(SpecError) as caught:
         build(
             [

@@ -32,7 +32,7 @@ def word(text: str, **arguments: object) -> str:
     return spec.volumes["a"].option_map["k"]
 
 
-def test_volumes_options_and_subvolumes_are_read_in_order_and_the_last_volume_is_the_top() -> None:
+def test_parser_preserves_order_and_last_volume_is_top() -> None:
     spec = parse(MIRROR, "mirror.vol")
 
     assert list(spec.volumes) == ["a", "b c", "mirror"]
@@ -44,7 +44,7 @@ def test_volumes_options_and_subvolumes_are_read_in_order_and_the_last_volume_is
     assert [child.text for child in mirror.subvolumes] == ["a", "b c"]
 
 
-def test_every_word_knows_where_it_stood() -> None:
+def test_every_word_records_its_position() -> None:
     spec = parse(MIRROR)
 
     a, b, mirror = spec.volumes.values()
@@ -56,13 +56,13 @@ def test_every_word_knows_where_it_stood() -> None:
     assert mirror.subvolumes[1].position == (16, 16)
 
 
-def test_quotes_make_any_text_a_word_and_a_backslash_the_next_character_literal() -> None:
+def test_quotes_and_backslashes_make_characters_literal() -> None:
     b = parse(MIRROR).volumes["b c"]
 
     assert b.option_map == {"directory": '/srv/b "c" \\ n', "type": ""}
 
 
-def test_line_ends_and_blanks_only_separate() -> None:
+def test_whitespace_only_separates_words() -> None:
     one_line = " ".join(line.split("#")[0] for line in MIRROR.replace("/a#1", "/a").splitlines())
     many_lines = (
         MIRROR.replace("/a#1", "/a").replace("  option", "\toption\r\n").replace("subvolumes", "subvolumes\r\n\n")
@@ -90,23 +90,23 @@ def test_line_ends_and_blanks_only_separate() -> None:
         ("été", "été"),
     ],
 )
-def test_a_word_is_taken_with_its_escapes_and_quotes_undone(text: str, value: str) -> None:
+def test_word_is_unquoted_and_unescaped(text: str, value: str) -> None:
     assert word(text) == value
 
 
-def test_a_quote_ends_a_bare_word() -> None:
+def test_quote_ends_bare_word() -> None:
     spec = parse('volume"a"type"t"option k"v"#end\nend-volume')
 
     assert spec.volumes["a"].option_map == {"k": "v"}
 
 
-def test_subvolumes_may_end_in_a_capital() -> None:
+def test_subvolumes_keyword_accepts_final_capital_s() -> None:
     spec = parse("volume a type t end-volume volume b type t subvolumeS a end-volume")
 
     assert [child.text for child in spec.volumes["b"].subvolumes] == ["a"]
 
 
-def test_a_volume_with_only_a_type_is_accepted() -> None:
+def test_volume_with_only_type_is_accepted() -> None:
     volume = parse("volume a\n type storage/memory\nend-volume").volumes["a"]
 
     assert (volume.options, volume.subvolumes) == ((), ())
@@ -120,13 +120,13 @@ def test_one_volume_may_have_several_parents() -> None:
     assert [child.text for child in parse(text).volumes["c"].subvolumes] == ["a", "b"]
 
 
-def test_bytes_that_are_no_utf8_survive() -> None:
+def test_non_utf8_bytes_are_preserved() -> None:
     spec = parse(b"volume a\n type t\n option directory /srv/\xff\xe9\nend-volume")
 
     assert spec.volumes["a"].option_map["directory"] == "/srv/\udcff\udce9"
 
 
-def test_specs_are_equal_whatever_their_positions_and_differ_in_order_and_values() -> None:
+def test_spec_equality_ignores_positions_but_not_order_or_values() -> None:
     ab = "volume a type t end-volume volume b type t option k v end-volume"
 
     assert parse(ab) == parse("# comment\n" + ab, "other.vol")
@@ -149,7 +149,7 @@ end-volume
 BRICKS = "".join(f"volume {name}\n  type storage/posix\nend-volume\n" for name in "abc")
 
 
-def test_the_dialect_1_3_takes_lines_in_any_order_and_adds_subvolumes_up() -> None:
+def test_legacy_dialect_accepts_any_order_and_repeated_subvolumes() -> None:
     old = parse(BRICKS + OLD, dialect="1.3").volumes["old"]
 
     assert old.type.text == "cluster/afr"
@@ -157,7 +157,7 @@ def test_the_dialect_1_3_takes_lines_in_any_order_and_adds_subvolumes_up() -> No
     assert old.option_map == {"x": "3", "y": "2"}
 
 
-def test_the_modern_dialect_refuses_what_1_3_takes() -> None:
+def test_modern_dialect_rejects_legacy_syntax() -> None:
     with pytest.raises(SpecError) as caught:
         parse(BRICKS + OLD)
 
@@ -168,7 +168,7 @@ def test_the_modern_dialect_refuses_what_1_3_takes() -> None:
     ]
 
 
-def test_the_dialect_1_3_refuses_two_different_types_and_an_undefined_child() -> None:
+def test_legacy_dialect_rejects_conflicting_types_and_undefined_child() -> None:
     with pytest.raises(SpecError) as caught:
         parse("volume a\n type t\n type t\n type u\n subvolumes z\nend-volume", dialect="1.3")
 
@@ -178,14 +178,14 @@ def test_the_dialect_1_3_refuses_two_different_types_and_an_undefined_child() ->
     ]
 
 
-def test_an_unknown_dialect_or_format_is_a_mistake_of_the_caller() -> None:
+def test_unknown_dialect_or_format_raises_value_error() -> None:
     with pytest.raises(ValueError, match="dialect"):
         parse(MIRROR, dialect="2.0")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="format"):
         parse(MIRROR, format="json")  # type: ignore[arg-type]
 
 
-def test_a_spec_survives_an_equal_copy() -> None:
+def test_spec_round_trips_through_to_vol() -> None:
     spec = parse(MIRROR)
 
     assert isinstance(spec, Spec)

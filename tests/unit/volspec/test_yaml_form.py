@@ -1,4 +1,4 @@
-"""The YAML form: the same specs, and the same errors at their places. With either of PyYAML's loaders."""
+"""The YAML form gives the same specs and errors as a volfile, with both PyYAML loaders."""
 
 from collections.abc import Iterator
 from itertools import islice
@@ -35,7 +35,7 @@ def diagnostics(text: str | bytes) -> list[tuple[int, int, str]]:
     return [(*p.position, p.message) for p in caught.value.problems if p.position is not None]
 
 
-def test_it_is_the_same_spec_as_the_volfile() -> None:
+def test_yaml_spec_equals_equivalent_volfile() -> None:
     volfile = """
         volume a type storage/posix option directory /srv/a option o-direct on option size 0x10 end-volume
         volume "b c" type storage/posix option directory /srv/b end-volume
@@ -48,7 +48,7 @@ def test_it_is_the_same_spec_as_the_volfile() -> None:
     assert (spec.top, spec.filename) == ("mirror", "mirror.yaml")
 
 
-def test_every_word_knows_where_it_stood() -> None:
+def test_every_word_records_its_position() -> None:
     a, b, mirror = parse_yaml(MIRROR).volumes.values()
 
     assert a.name.position == Position(2, 3)
@@ -79,7 +79,7 @@ def test_every_word_knows_where_it_stood() -> None:
         ('!!binary "JHtkaXJ9"', "${dir}"),
     ],
 )
-def test_a_value_is_its_text(text: str, value: str) -> None:
+def test_yaml_scalars_stay_strings(text: str, value: str) -> None:
     spec = parse_yaml(f"volumes:\n  a:\n   type: t\n   options:\n    k: {text}\n")
 
     assert spec.volumes["a"].option_map == {"k": value}
@@ -89,7 +89,7 @@ def option(value: str) -> str:
     return f"volumes: {{a: {{type: t, options: {{k: {value}}}}}}}"
 
 
-ALONE = {
+SINGLE_ERRORS = {
     "nothing": ("", 1, 1, "no volume"),
     "a comment": ("# nothing", 1, 1, "no volume"),
     "an empty document": ("---\n", 1, 1, "no volume"),
@@ -139,9 +139,9 @@ ALONE = {
 }
 
 
-@pytest.mark.parametrize("case", ALONE)
+@pytest.mark.parametrize("case", SINGLE_ERRORS)
 def test_one_mistake_gives_one_diagnostic(case: str) -> None:
-    text, line, column, fragment = ALONE[case]
+    text, line, column, fragment = SINGLE_ERRORS[case]
 
     (found,) = diagnostics(text)
 
@@ -149,7 +149,7 @@ def test_one_mistake_gives_one_diagnostic(case: str) -> None:
     assert fragment in found[2]
 
 
-def test_errors_of_their_own_are_all_reported_in_order_of_position() -> None:
+def test_independent_errors_are_all_reported_in_order() -> None:
     text = """\
 volume: 1
 volumes:
@@ -176,7 +176,7 @@ volumes:
     ]
 
 
-def test_bytes_that_are_no_utf8_are_an_error_at_their_place() -> None:
+def test_invalid_utf8_is_reported_with_position() -> None:
     assert diagnostics(b"volumes:\n  a: {type: \xff}") == [
         (2, 13, "YAML: the byte 0xff, which is no UTF-8, cannot stand in YAML")
     ]
@@ -200,15 +200,15 @@ TOO_DEEP = "more than 16 levels of nesting; nothing is read from here on"
         ("", "[[[[ {", 20),
     ],
 )
-def test_nesting_is_refused_at_its_place_before_it_costs_anything(before: str, opening: str, column: int) -> None:
+def test_deep_nesting_is_rejected_with_position(before: str, opening: str, column: int) -> None:
     found = diagnostics(before + opening * 100_000)
 
-    assert len(found) <= 2  # what is wrong on its first level may be told too
+    assert len(found) <= 2  # an error on the first level may also be reported
     assert found[-1] == (1, column, TOO_DEEP)
 
 
 @pytest.mark.parametrize("events", range(5, 30))
-def test_nesting_is_told_in_our_words_wherever_pyyaml_gives_up(events: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nesting_error_is_reported_even_if_pyyaml_fails_first(events: int, monkeypatch: pytest.MonkeyPatch) -> None:
     text = "volumes:\n  a: {type: t, x: " + "[" * 20
 
     def giving_up(text: str, Loader: Any) -> Iterator[yaml.Event]:
@@ -221,13 +221,13 @@ def test_nesting_is_told_in_our_words_wherever_pyyaml_gives_up(events: int, monk
     assert diagnostics(text)[-1] == (2, 32, TOO_DEEP)
 
 
-def test_brackets_in_quotes_are_no_nesting() -> None:
+def test_quoted_brackets_do_not_count_as_nesting() -> None:
     (found,) = diagnostics(f"volumes: {{a: {{type: '{'[' * 20}' \"{'{' * 20}\"}}}}")
 
     assert found[2].startswith("YAML: ")
 
 
-def test_aliases_cannot_multiply_a_text() -> None:
+def test_alias_bomb_is_not_expanded() -> None:
     lines = ["volumes:", "  a: &a0 {type: t}"]
     lines += [f"  x{i}: &a{i + 1} [{', '.join([f'*a{i}'] * 10)}]" for i in range(12)]
 
@@ -236,7 +236,7 @@ def test_aliases_cannot_multiply_a_text() -> None:
     assert {message for _, _, message in found} == {"a volume is a mapping"}
 
 
-def test_the_suffix_of_a_file_tells_its_form(tmp_path: Path) -> None:
+def test_file_suffix_selects_spec_format(tmp_path: Path) -> None:
     for name in ("m.yaml", "m.YML"):
         (tmp_path / name).write_text(MIRROR)
         assert load(tmp_path / name) == parse_yaml(MIRROR)
@@ -246,6 +246,6 @@ def test_the_suffix_of_a_file_tells_its_form(tmp_path: Path) -> None:
     assert load(str(tmp_path / "m.vol")).filename == str(tmp_path / "m.vol")
 
 
-def test_a_file_that_is_not_there_is_an_os_error(tmp_path: Path) -> None:
+def test_loading_missing_file_raises_file_not_found(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         load(tmp_path / "none.vol")

@@ -73,12 +73,12 @@ async def extents(top, fd, size):
 
 
 @pytest.mark.parametrize("kind", [Rotate, Reverse])
-def test_a_transform_keeps_every_contract(kind):
+def test_block_transform_passes_conformance(kind):
     testing.check_conformance(lambda child: kind("transform", [child]))
 
 
 @pytest.mark.parametrize("kind", [Rotate, Reverse])
-def test_sizes_map_both_ways(kind):
+def test_plain_size_inverts_stored_size(kind):
     node = kind("transform", [Memory("brick")])
 
     assert all(node.plain_size(node.stored_size(size)) == size for size in range(3 * BLOCK))
@@ -88,16 +88,16 @@ def test_sizes_map_both_ways(kind):
 @pytest.mark.parametrize("on_disk", [False, True])
 async def test_random_changes_match_a_bytearray(kind, on_disk, tmp_path):
     brick = Posix("brick", directory=str(tmp_path)) if on_disk else Memory("brick")
-    top, dice, model = kind("transform", [brick]), random.Random(1), bytearray()
+    top, rng, model = kind("transform", [brick]), random.Random(1), bytearray()
     async with volgraph.open(top) as vol:
         fd = await new_file(vol)
         for _ in range(400):
-            at, count = (dice.randrange(7) * BLOCK + dice.choice([0, 0, 1, 100, BLOCK - 1]) for _ in range(2))
-            count, change = count or 1, dice.choice(["write", "truncate", "setattr", "discard", "zero", "allocate"])
+            at, count = (rng.randrange(7) * BLOCK + rng.choice([0, 0, 1, 100, BLOCK - 1]) for _ in range(2))
+            count, change = count or 1, rng.choice(["write", "truncate", "setattr", "discard", "zero", "allocate"])
             if change in ("write", "zero", "allocate"):
                 model = model.ljust(at + count, b"\0")
             if change == "write":
-                model[at : at + count] = data = dice.randbytes(count)
+                model[at : at + count] = data = rng.randbytes(count)
                 reply = await top.writev(ROOT, fd, data, at)
             elif change in ("truncate", "setattr"):
                 model = model[:at].ljust(at, b"\0")
@@ -120,7 +120,7 @@ async def test_random_changes_match_a_bytearray(kind, on_disk, tmp_path):
             assert outside_extents == bytes(len(model))
 
 
-async def test_a_huge_sparse_file_needs_neither_memory_nor_space():
+async def test_huge_sparse_file_needs_neither_memory_nor_space():
     top, far = Rotate("transform", [Memory("brick", size_limit=1 << 20)]), 1 << 40
     async with volgraph.open(top) as vol:
         fd = await new_file(vol, b"start")
@@ -141,7 +141,7 @@ async def test_a_huge_sparse_file_needs_neither_memory_nor_space():
 
 @pytest.mark.parametrize("size", [0, 100, BLOCK, 2 * BLOCK + 100])
 @pytest.mark.parametrize("gap", [0, 10 * BLOCK])
-async def test_a_full_disk_leaves_the_earlier_data_readable(size, gap):
+async def test_full_disk_leaves_earlier_data_readable(size, gap):
     top, data = Rotate("transform", [Memory("brick", size_limit=5 * BLOCK)]), random.Random(0).randbytes(size)
     async with volgraph.open(top) as vol:
         fd = await new_file(vol, data)
@@ -160,7 +160,7 @@ class Both(Translator):
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("mirrored", [False, True])
-async def test_two_clients_share_a_block(mirrored):
+async def test_concurrent_writes_to_one_block_are_all_kept(mirrored):
     disks = [DelayGen(f"slow-{name}", [Memory(name)], delay_percentage=100, delay_duration=0) for name in "ab"]
     below = Afr("mirror", disks) if mirrored else disks[0]
     clients = [Rotate("transform", [below]) for _ in range(2)]
@@ -182,7 +182,7 @@ async def test_two_clients_share_a_block(mirrored):
 
 
 @pytest.mark.both_loops
-async def test_a_cancelled_write_finishes_and_unlocks():
+async def test_cancelled_write_finishes_and_unlocks():
     top = Rotate("transform", [DelayGen("slow", [Memory("brick")], delay_percentage=100, delay_duration=0)])
     async with volgraph.open(top) as vol:
         fd = await new_file(vol, b"old")
@@ -195,7 +195,7 @@ async def test_a_cancelled_write_finishes_and_unlocks():
         assert await vol.read_bytes("/f") == b"Old".ljust(3 * BLOCK, b"\0") + b"new"
 
 
-async def test_a_file_without_read_permission_can_be_appended_to():
+async def test_file_without_read_permission_can_be_appended_to():
     top = Rotate("transform", [Memory("brick")])
     async with volgraph.open(top) as vol:
         await vol.write_bytes("/f", b"one ")
@@ -210,7 +210,7 @@ async def test_a_file_without_read_permission_can_be_appended_to():
 
 
 @pytest.mark.parametrize("encode", [lambda data: data + b"x", lambda data: bytes(len(data))], ids=["longer", "zeros"])
-async def test_a_faulty_encode_stores_nothing(encode):
+async def test_faulty_encode_stores_nothing(encode):
     class Faulty(Reverse):
         def encode(self, header, index, data):
             return encode(data)

@@ -33,7 +33,7 @@ def entry(name):
     return Loc(parent=ROOT_GFID, name=name)
 
 
-def making(top):
+def with_new_gfid(top):
     return ROOT.with_xdata({"gfid-req": top.seams.new_gfid()})
 
 
@@ -43,7 +43,7 @@ CHANGES = {
     "rename": (lambda top, fd, other: top.rename(ROOT, entry(b"g"), entry(b"f")), None, False),
     "open": (lambda top, fd, other: top.open(ROOT, Loc(fd.gfid), os.O_RDWR | os.O_TRUNC, Fd(fd.gfid)), 0, True),
     "create": (
-        lambda top, fd, other: top.create(making(top), entry(b"f"), os.O_RDWR | os.O_TRUNC, 0, 0, Fd()),
+        lambda top, fd, other: top.create(with_new_gfid(top), entry(b"f"), os.O_RDWR | os.O_TRUNC, 0, 0, Fd()),
         0,
         True,
     ),
@@ -64,7 +64,7 @@ def test_every_data_fop_has_a_case():
 
 
 @pytest.mark.parametrize("fop", CHANGES)
-async def test_a_change_describes_what_the_fop_then_does(fop):
+async def test_change_record_matches_effect_of_fop(fop):
     send, size, overwrites = CHANGES[fop]
     top = Recorder("top", [Memory("brick")])
     async with volgraph.open(top) as vol:
@@ -83,7 +83,7 @@ async def test_a_change_describes_what_the_fop_then_does(fop):
         assert change.source == ("/g" if fop == "rename" else None)
 
 
-async def test_fops_that_remove_nothing_pass_by():
+async def test_non_destructive_fops_bypass_hook():
     top = Recorder("top", [Memory("brick")])
     async with volgraph.open(top) as vol:
         await (await vol.open("/f", "xb")).close()
@@ -94,7 +94,7 @@ async def test_fops_that_remove_nothing_pass_by():
     assert top.changes == []
 
 
-async def test_of_two_links_that_are_removed_concurrently_one_is_the_last():
+async def test_only_last_concurrent_unlink_counts_as_removal():
     top = Recorder("top", [DelayGen("slow", [Memory("brick")], delay_percentage=100)])
     async with volgraph.open(top) as vol:
         await vol.mknod("/a")
@@ -106,19 +106,19 @@ async def test_of_two_links_that_are_removed_concurrently_one_is_the_last():
     assert [change.removes for change in top.changes] == [False, True]
 
 
-async def test_a_cancelled_waiter_does_not_release_the_lock():
+async def test_cancelled_waiter_does_not_release_lock():
     top, events = Recorder("top", [Memory("brick")]), []
 
-    async def hold(name, patience):
-        with anyio.move_on_after(patience):
+    async def hold(name, seconds):
+        with anyio.move_on_after(seconds):
             async with top.locked("key"):
                 events.append(f"{name} in")
                 await anyio.sleep(10)
                 events.append(f"{name} out")
 
     async with anyio.create_task_group() as group:
-        for name, patience in (("a", 100), ("b", 3), ("c", 100)):
-            group.start_soon(hold, name, patience)
+        for name, seconds in (("a", 100), ("b", 3), ("c", 100)):
+            group.start_soon(hold, name, seconds)
             await anyio.sleep(1)
 
     assert events == ["a in", "a out", "c in", "c out"]
@@ -128,7 +128,7 @@ async def test_a_cancelled_waiter_does_not_release_the_lock():
 # --- examples/quota.py ------------------------------------------------------------------------------------------------
 
 
-async def test_the_quota_counts_existing_files_and_frees_what_is_removed():
+async def test_quota_counts_existing_files_and_frees_what_is_removed():
     top = Quota("quota", [memory_mirror()], limit="100")
     async with volgraph.open(top) as vol:
         await Files(top.child).write_bytes("/old", bytes(60))
@@ -146,5 +146,5 @@ async def test_the_quota_counts_existing_files_and_frees_what_is_removed():
         assert top.used == await top.count() == 100
 
 
-def test_the_quota_keeps_every_contract():
+def test_quota_example_passes_conformance():
     testing.check_conformance(lambda child: Quota("quota", [child], limit=1 << 70))

@@ -12,7 +12,7 @@ from volgraph.translators.base.files import Files
 pytestmark = pytest.mark.anyio
 
 
-async def test_fops_go_to_the_node_and_not_through_the_top():
+async def test_files_bypasses_translators_above_its_node():
     top = ReadOnly("top", [Memory("brick")])
     async with volgraph.open(top) as vol:
         files = Files(top.child)
@@ -22,7 +22,7 @@ async def test_fops_go_to_the_node_and_not_through_the_top():
         assert await vol.read_bytes("/a/b/f") == b"below"
 
 
-async def test_it_acts_as_the_given_caller():
+async def test_files_uses_credentials_of_given_caller():
     brick = Memory("brick")
     async with volgraph.open(brick):
         root, user = Files(brick, Call(), umask=0), Files(brick, Call(1234, 55, pid=1))

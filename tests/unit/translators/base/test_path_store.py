@@ -80,7 +80,7 @@ async def test_concurrent_renames_may_swap_two_files():
         assert bucket.files == {"x": NEW, "y": OLD}
 
 
-async def test_everything_survives_a_kill():
+async def test_data_and_metadata_survive_process_kill():
     async def state(vol):
         stats = [await vol.lstat(path) for path in ("/", "/d", "/d/f", "/link", "/symlink", "/fifo", "/sparse")]
         async with vol.open("/sparse") as file:
@@ -104,7 +104,7 @@ async def test_everything_survives_a_kill():
             assert problems_of(again) == []
 
 
-async def test_names_that_the_store_cannot_take_are_kept_elsewhere():
+async def test_paths_refused_by_store_are_stored_under_other_keys():
     bucket, odd = Bucket(), os.fsdecode(b"\xff")
     async with opened(bucket) as vol:
         await vol.write_bytes(odd, OLD)
@@ -118,7 +118,7 @@ async def test_names_that_the_store_cannot_take_are_kept_elsewhere():
         assert (problems_of(vol), bucket.files) == ([], {"plain": OLD})
 
 
-async def test_the_index_stays_small_and_a_reader_changes_nothing():
+async def test_index_is_compacted_and_reads_write_nothing():
     bucket = Bucket()
     async with opened(bucket) as vol:
         for _ in range(200):
@@ -134,7 +134,7 @@ async def test_the_index_stays_small_and_a_reader_changes_nothing():
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_write_beyond_the_size_limit_is_refused():
+async def test_write_beyond_size_limit_is_refused():
     async with opened(Bucket(), max_file_size=16384) as vol, vol.open("/f", "w+b") as file:
         await file.write(OLD)
         with pytest.raises(OSError, match="too large"):
@@ -154,14 +154,14 @@ async def test_contents_leave_the_cache_unless_they_are_open():
         assert bucket.calls == [("get", "y"), ("get", "z")]
 
 
-async def test_a_store_with_other_files_is_not_touched():
+async def test_store_with_foreign_files_is_refused_and_unchanged():
     bucket = Bucket({"photo": OLD})
     async with opened(bucket) as vol:
         assert "not empty" in vol.graph.top.down_reason
     assert bucket.objects == {"photo": OLD}
 
 
-async def test_a_store_that_ignores_case_is_refused():
+async def test_store_that_ignores_case_is_refused():
     class IgnoresCase(BucketBrick):
         async def get(self, path):
             return await super().get(path.lower())
@@ -171,7 +171,7 @@ async def test_a_store_that_ignores_case_is_refused():
             await vol.write_bytes("/A", OLD)
 
 
-async def test_a_forgotten_return_is_named():
+async def test_store_method_returning_none_is_reported():
     class NoReturn(BucketBrick):
         async def list(self, directory):
             pass
@@ -181,7 +181,7 @@ async def test_a_forgotten_return_is_named():
         assert "returned None" in graph.top.down_reason
 
 
-async def test_the_earlier_of_two_writers_goes_offline():
+async def test_superseded_writer_is_fenced():
     bucket = Bucket()
     async with opened(bucket) as first:
         await first.write_bytes("/f", OLD)
@@ -230,7 +230,7 @@ async def filled():
 
 @pytest.mark.parametrize("last_change", ["none", "torn", "whole"])
 @pytest.mark.parametrize("name", CHANGES)
-async def test_a_change_is_atomic_whichever_call_fails(name, last_change):
+async def test_change_is_atomic_whichever_call_fails(name, last_change):
     change, after, *between = CHANGES[name]
     start = await filled()
     for calls in count():
@@ -257,7 +257,7 @@ async def test_a_change_is_atomic_whichever_call_fails(name, last_change):
     assert calls > 2
 
 
-async def test_a_kill_with_unsynced_writes_makes_the_brick_suspect():
+async def test_kill_with_unsynced_writes_makes_brick_suspect():
     bucket = await filled()
     async with opened(bucket) as vol, vol.open("/g", "r+b") as file:
         await file.write(OLD)
@@ -270,7 +270,7 @@ async def test_a_kill_with_unsynced_writes_makes_the_brick_suspect():
             assert (problems_of(vol), await vol.read_bytes("/g")) == expected
 
 
-async def test_the_pieces_of_a_sharded_file_are_stored_when_it_is_closed():
+async def test_shards_are_stored_when_file_is_closed():
     def sharded(bucket):
         return volgraph.open(Shard("shard", [BucketBrick("bucket", bucket=bucket)], shard_block_size=4 << 20))
 
@@ -298,7 +298,7 @@ async def test_writes_through_an_anonymous_fd_are_buffered_within_limits():
         assert len(bucket.files["g"]) >= 16 << 20
 
 
-async def test_a_put_that_hangs_takes_the_brick_offline_until_it_returns():
+async def test_hanging_put_takes_brick_offline_until_it_returns():
     bucket = await filled()
     async with opened(bucket, store_timeout=5) as vol:
         bucket.put_seconds = 100
@@ -311,7 +311,7 @@ async def test_a_put_that_hangs_takes_the_brick_offline_until_it_returns():
         assert await files_of(vol) == bucket.files == {"d/f": OLD}
 
 
-async def test_a_store_that_disappears_is_not_taken_for_an_empty_one():
+async def test_vanished_store_is_reported_as_missing():
     bucket = await filled()
     async with opened(bucket) as vol:
         bucket.objects.clear()
@@ -320,7 +320,7 @@ async def test_a_store_that_disappears_is_not_taken_for_an_empty_one():
     assert bucket.objects == {}
 
 
-async def test_a_gap_in_the_index_keeps_the_brick_offline():
+async def test_gap_in_index_keeps_brick_offline():
     bucket = await filled()
     async with opened(bucket) as vol:
         await overwrite(vol)
@@ -338,7 +338,7 @@ def mirror(bucket, disk):
     return volgraph.open(Afr("mirror", [BucketBrick("bucket", bucket=bucket), Memory("disk", store=disk)]))
 
 
-async def test_an_unreachable_store_is_an_offline_replica():
+async def test_unreachable_store_is_offline_replica():
     bucket, disk = Bucket(), MemoryStore()
     async with mirror(bucket, disk) as vol:
         await vol.write_bytes("/gone", OLD)
@@ -357,7 +357,7 @@ async def test_an_unreachable_store_is_an_offline_replica():
 
 
 @pytest.mark.parametrize("damage", [lambda objects: objects.update(f=NEW), lambda objects: objects.pop("f")])
-async def test_a_damaged_object_is_never_read_and_is_healed(damage):
+async def test_damaged_object_is_never_read_and_is_healed(damage):
     bucket, disk = Bucket(), MemoryStore()
     async with mirror(bucket, disk) as vol:
         await vol.write_bytes("/f", OLD)

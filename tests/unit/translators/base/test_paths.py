@@ -52,7 +52,7 @@ async def stack(request, anyio_backend):
         yield vol, recorder, Files(recorder.child)
 
 
-async def test_files_that_it_has_not_created_have_their_paths(stack):
+async def test_path_of_preexisting_file_is_tracked(stack):
     vol, recorder, below = stack
     await below.makedirs("/a/b")
     for name in "fgh":  # the first is found by lookups, the others by a fast path
@@ -62,7 +62,7 @@ async def test_files_that_it_has_not_created_have_their_paths(stack):
     assert recorder.seen == ["/a/b/f", "/a/b/g", "/a/b/h"]
 
 
-async def test_an_open_file_follows_renames_of_itself_and_its_directory(stack):
+async def test_path_of_open_file_follows_renames(stack):
     vol, recorder, _ = stack
     await vol.mkdir("/d")
     async with vol.open(b"/d/\xff", "wb") as file:
@@ -75,7 +75,7 @@ async def test_an_open_file_follows_renames_of_itself_and_its_directory(stack):
     assert recorder.seen == ["/d/\udcff", "/d/g", "/e/g"]
 
 
-async def test_a_file_that_was_never_named_has_no_path_until_it_is_listed(stack):
+async def test_path_of_unseen_file_is_unknown_until_listed(stack):
     _, recorder, below = stack
     await below.mkdir("/d")
     await below.write_bytes("/d/f", b"")
@@ -87,7 +87,7 @@ async def test_a_file_that_was_never_named_has_no_path_until_it_is_listed(stack)
     assert await recorder.path_of(Fd(file)) == "/d/f"
 
 
-async def test_the_cache_is_bounded_and_keeps_open_files():
+async def test_cache_is_bounded_and_keeps_open_files():
     recorder = Recorder("top", [Memory("brick")])
     recorder._entries = Inodes(paths._Entry, limit=4)
     async with volgraph.open(recorder) as vol:
@@ -101,7 +101,7 @@ async def test_the_cache_is_bounded_and_keeps_open_files():
     assert len(recorder._entries) == 4
 
 
-async def test_a_stat_sends_no_lookup(tmp_path, monkeypatch):
+async def test_path_tracker_keeps_stat_fast_path(tmp_path, monkeypatch):
     for name in "ab":
         (tmp_path / name).mkdir()
     top = Recorder("top", [disk_mirror(tmp_path / "a", tmp_path / "b")])
@@ -115,5 +115,5 @@ async def test_a_stat_sends_no_lookup(tmp_path, monkeypatch):
         assert (await vol.stat("/a/b/f")).st_size == 4
 
 
-def test_it_keeps_every_contract():
+def test_path_tracker_passes_conformance():
     testing.check_conformance(lambda child: Recorder("top", [child]))

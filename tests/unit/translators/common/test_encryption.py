@@ -28,7 +28,7 @@ def errno_of(function, *args):
     return caught.value.errno
 
 
-def test_vectors():
+def test_encryption_matches_known_test_vectors():
     key, start = Key(MASTER, constant), "7667630155e17bf0" + "aa" * 40
 
     assert key.id.hex() == "55e17bf0"
@@ -47,7 +47,7 @@ def test_vectors():
 
 @pytest.mark.parametrize("size", [0, 1, 4095, 4096, 4097, 8192, 20000])
 @pytest.mark.parametrize("piece", [7, 4096, 5000])
-def test_a_stream_round_trips_in_pieces_of_any_size(size, piece):
+def test_stream_round_trips_in_pieces_of_any_size(size, piece):
     def through(stream, data):
         return b"".join(stream.update(data[at : at + piece]) for at in range(0, len(data), piece)) + stream.finish()
 
@@ -85,7 +85,7 @@ def test_every_change_of_a_stream_is_detected():
     assert {errno_of(KEY.unseal, stored) for stored in changed} == {errno.EBADMSG}
 
 
-def test_a_record_is_unlocked_only_by_its_secret(monkeypatch):
+def test_record_is_unlocked_only_by_its_secret(monkeypatch):
     monkeypatch.setattr(encryption, "SCRYPT_COST", 10)
     secrets = Secret(MASTER), Secret(bytes(32)), Secret(b"one", True), Secret(b"two", True)
     for secret in secrets:
@@ -96,20 +96,20 @@ def test_a_record_is_unlocked_only_by_its_secret(monkeypatch):
         assert {errno_of(secret.unlock, bad) for bad in (b"", record[:-1], b"x" + record[1:])} == {errno.EBADMSG}
 
 
-def test_a_stored_cost_cannot_exhaust_memory():
+def test_excessive_stored_scrypt_cost_is_rejected():
     wrapped = wrap(MASTER, b"pw", 10)
 
     assert errno_of(unwrap, wrapped[:4] + b"\x28" + wrapped[5:], b"pw") == errno.EBADMSG
 
 
 @pytest.mark.parametrize("form", [b"%s", b"%s\n", b"%s\r\n", b"\xef\xbb\xbf%s\r\n\r\n"])
-def test_secret_files_are_read_as_editors_save_them(form):
+def test_secret_files_tolerate_bom_and_line_endings(form):
     assert Secret.from_key_file(form % MASTER.hex().upper().encode()) == Secret(MASTER)
     assert Secret.from_passphrase_file(form % "cafe\u0301 au lait".encode()).value == "caf\xe9 au lait".encode()
 
 
 @pytest.mark.parametrize("contents", [b"", b"\n", b"a\nb\n", b"\xe9", "secret".encode("utf-16"), b"a" * 5000])
-def test_an_unusable_file_is_named(tmp_path, contents):
+def test_invalid_secret_file_error_names_its_path(tmp_path, contents):
     path = tmp_path / "secret"
     path.write_bytes(contents)
     for files in (str(path), None), (None, str(path)):

@@ -34,7 +34,7 @@ FILE = Stat(stat.S_IFREG | 0o644, st_size=4097, st_mtime_ns=1_700_000_000_123_00
     ],
     ids=["file", "directory", "file without a gfid", "directory without a gfid"],
 )
-def test_an_object_that_stands_there_is_packed_as_any_entry(name: bytes, iatt: Iatt) -> None:
+def test_pack_pre_image_matches_generic_packing(name: bytes, iatt: Iatt) -> None:
     entry = MissedChange(name, ALL_REPLICAS, PreImage.of(iatt))
     assert pack_pre_image(name, iatt) == pack([entry])
     assert list(unpack(pack_pre_image(name, iatt))) == [entry]
@@ -44,7 +44,7 @@ def iatt(size: int, seconds: int) -> Iatt:
     return Iatt(GFID, SimpleNamespace(st_mode=stat.S_IFREG | 0o644, st_size=size, st_mtime_ns=seconds * 1_000_000_000))
 
 
-def test_a_copy_whose_answer_was_lost_holds_the_state_before_or_after() -> None:
+def test_pre_image_after_lost_reply_matches_old_or_new_state() -> None:
     known = PreImage.of(iatt(6, 100)).or_changed_to(iatt(8, 109))
 
     assert PreImage.from_text(known.text) == known
@@ -52,7 +52,7 @@ def test_a_copy_whose_answer_was_lost_holds_the_state_before_or_after() -> None:
         assert known.is_still(iatt(size, seconds)) == fits, (size, seconds)
 
 
-def test_a_copy_that_lost_its_power_may_hold_an_earlier_state() -> None:
+def test_is_no_newer_accepts_states_up_to_recorded_mtime() -> None:
     known = PreImage.of(iatt(6, 100))
 
     for size, seconds, fits in ((6, 100, True), (0, 100, True), (9, 50, True), (6, 109, False)):
@@ -61,7 +61,7 @@ def test_a_copy_that_lost_its_power_may_hold_an_earlier_state() -> None:
     assert UNKNOWN.is_no_newer(iatt(6, 100))
 
 
-def test_a_damaged_text_says_nothing() -> None:
+def test_malformed_pre_image_text_parses_as_unknown() -> None:
     before = PreImage.of(iatt(6, 100)).text
     for damaged in (f"{before}:1", f"{before}:1:2:3", f"{before}:-5:1", f"{before}:x:1", before[:-30]):
         assert PreImage.from_text(damaged) == UNKNOWN

@@ -1,4 +1,4 @@
-"""debug/error-gen: the chosen fops fail at the rate asked for, before the child sees them; all others are untouched."""
+"""debug/error-gen fails the selected fops at the configured rate, before they reach the child."""
 
 import errno
 import os
@@ -18,7 +18,7 @@ GFID = Gfid.from_text("11111111-2222-3333-4444-555555555555")
 
 
 async def failures(node: ErrorGen, count: int = 20) -> list[int]:
-    """Call stat this many times. Returns the numbers of those that fail, from 1."""
+    """Call stat `count` times. Return the 1-based numbers of the calls that failed."""
     failed = []
     for number in range(1, count + 1):
         try:
@@ -28,7 +28,7 @@ async def failures(node: ErrorGen, count: int = 20) -> list[int]:
     return failed
 
 
-async def made(node: ErrorGen) -> Fd:
+async def create_file(node: ErrorGen) -> Fd:
     fd = Fd(GFID, os.O_RDWR)
     await node.create(Call(xdata={"gfid-req": GFID}), Loc(parent=ROOT_GFID, name=b"f"), os.O_RDWR, 0o644, 0, fd)
     return fd
@@ -43,7 +43,7 @@ async def test_failures_are_evenly_spaced(percent: float, failed: list[int]) -> 
         assert await failures(node) == failed
 
 
-async def test_the_errno_and_the_node_are_told() -> None:
+async def test_injected_error_has_configured_errno_and_node_name() -> None:
     node = ErrorGen("faulty", [Memory("brick")], failure=100, error_no="ENOSPC")
     async with Graph(node):
         with pytest.raises(OSError, match="faulty: statfs") as caught:
@@ -52,17 +52,17 @@ async def test_the_errno_and_the_node_are_told() -> None:
     assert caught.value.errno == errno.ENOSPC
 
 
-async def test_a_fop_that_fails_has_changed_nothing() -> None:
+async def test_failed_fop_has_no_effect() -> None:
     node = ErrorGen("faulty", [Memory("brick")], failure=100, enable="create")
     async with Graph(node):
         with pytest.raises(OSError):
-            await made(node)
+            await create_file(node)
         with pytest.raises(FileNotFoundError):
             await node.lookup(Call(), Loc(parent=ROOT_GFID, name=b"f"))
 
 
 @pytest.mark.parametrize("name", FOPS)
-async def test_every_fop_can_fail_alone(name: str) -> None:
+async def test_every_fop_can_be_selected_individually(name: str) -> None:
     node = ErrorGen("faulty", [Memory("brick")], enable={name: 100}, failure=0)
     async with Graph(node):
         with pytest.raises(OSError) as caught:
@@ -72,7 +72,7 @@ async def test_every_fop_can_fail_alone(name: str) -> None:
             assert isinstance(node.stat(Call(), ROOT_LOC), ReadyReply)
 
 
-async def test_fops_are_counted_each_by_itself_at_a_rate_of_its_own() -> None:
+async def test_each_fop_has_its_own_counter_and_rate() -> None:
     node = ErrorGen("faulty", [Memory("brick")], failure=50, enable="stat:25,access")
     async with Graph(node):
         for _ in range(3):
@@ -107,16 +107,16 @@ async def test_fops_fail_only_while_the_trigger_file_exists(tmp_path: Path) -> N
         assert await failures(node, 3) == []
 
 
-async def test_a_short_write_writes_the_first_half_and_says_so() -> None:
+async def test_short_write_stores_and_reports_first_half() -> None:
     node = ErrorGen("faulty", [Memory("brick")], failure=100, error_no="short-write")
     async with Graph(node):
-        fd = await made(node)
+        fd = await create_file(node)
         assert (await node.writev(Call(), fd, b"abcdef", 1)).count == 3
         assert (await node.writev(Call(), fd, memoryview(b"x"), 9)).count == 1
         assert bytes((await node.readv(Call(), fd, 99, 0)).data) == b"\0abc\0\0\0\0\0x"
 
 
-async def test_a_mirror_blames_the_copy_that_wrote_short() -> None:
+async def test_mirror_blames_replica_with_short_write() -> None:
     mirror = Afr(
         "mirror",
         [ErrorGen("a", [Memory("a-brick")], error_no="short-write", enable="writev:100"), Memory("b")],
@@ -145,7 +145,7 @@ def linked(*lines: str) -> ErrorGen:
     return top
 
 
-def test_a_spec_gives_every_option_in_glusterfs_spellings_too() -> None:
+def test_options_accept_glusterfs_spellings() -> None:
     node = linked("failure 2.5%", "error-no enospc", "error-fops WRITE:50%,Read,fxattrop", "random-failure on")
 
     assert (node.failure, node.error_no, node.random_failure) == (2.5, "ENOSPC", True)
@@ -166,7 +166,7 @@ def test_a_spec_gives_every_option_in_glusterfs_spellings_too() -> None:
         ("failure 101", "option 'failure': '101' is not a percentage: write a number from 0 to 100"),
     ],
 )
-def test_a_wrong_value_is_told_at_its_place_with_the_nearest_one(line: str, message: str) -> None:
+def test_invalid_option_error_has_location_and_suggestion(line: str, message: str) -> None:
     with pytest.raises(SpecError) as caught:
         linked(line)
 
@@ -176,7 +176,7 @@ def test_a_wrong_value_is_told_at_its_place_with_the_nearest_one(line: str, mess
     assert (problem.position.line, problem.position.column) == (6, 10 + line.index(" "))
 
 
-def test_a_short_write_of_another_fop_is_a_located_error() -> None:
+def test_short_write_is_rejected_for_other_fops() -> None:
     with pytest.raises(SpecError) as caught:
         linked("enable writev,fsync", "error-no short-write")
 
@@ -187,10 +187,10 @@ def test_a_short_write_of_another_fop_is_a_located_error() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"failure": 101}, {"enable": ["writv"]}, {"error_no": "EEIO"}, {"error_no": 9999}])
-def test_a_wrong_value_is_refused_in_python_too(wrong: dict[str, object]) -> None:
+def test_constructor_rejects_invalid_options(wrong: dict[str, object]) -> None:
     with pytest.raises(ValueError):
         ErrorGen("faulty", [Memory("brick")], **wrong)  # type: ignore[arg-type]
 
 
-def test_python_callers_may_give_the_number_of_the_errno() -> None:
+def test_constructor_accepts_numeric_errno() -> None:
     assert ErrorGen("faulty", [Memory("brick")], error_no=errno.EDQUOT).error_no == "EDQUOT"

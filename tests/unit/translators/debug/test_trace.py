@@ -33,16 +33,16 @@ GFID = Gfid.from_text("11111111-2222-3333-4444-555555555555")
 FD = f"fd {GFID.text}"
 
 
-async def made(trace: Trace, name: bytes = b"f") -> Fd:
+async def create_file(trace: Trace, name: bytes = b"f") -> Fd:
     fd = Fd(GFID, os.O_RDWR)
     await trace.create(Call(xdata={"gfid-req": GFID}), Loc(parent=ROOT_GFID, name=name), os.O_RDWR, 0o644, 0, fd)
     return fd
 
 
-async def test_a_line_names_node_fop_arguments_and_result() -> None:
+async def test_trace_line_has_node_fop_arguments_and_result() -> None:
     trace = Trace("watched", [Memory("brick")])
     async with Graph(trace):
-        fd = await made(trace)
+        fd = await create_file(trace)
         await trace.writev(Call(uid=7, gid=8, lk_owner=b"\xab"), fd, b"SECRET", 3)
         await trace.getxattr(Call(), Loc(GFID), None)
 
@@ -56,7 +56,7 @@ async def test_a_line_names_node_fop_arguments_and_result() -> None:
     assert get.startswith(f"watched: getxattr(<0:0>, {GFID.text}, None) -> Xattrs()")
 
 
-async def test_an_error_is_written_as_its_errno_and_raised() -> None:
+async def test_error_is_traced_by_errno_and_propagated() -> None:
     trace = Trace("t", [Memory("brick")])
     async with Graph(trace):
         with pytest.raises(FileNotFoundError):
@@ -65,10 +65,10 @@ async def test_an_error_is_written_as_its_errno_and_raised() -> None:
     assert " -> ENOENT " in trace.lines[-1]
 
 
-async def test_a_name_cannot_break_or_flood_a_line() -> None:
+async def test_trace_escapes_names_and_abbreviates_long_values() -> None:
     trace = Trace("t", [Memory("brick")])
     async with Graph(trace):
-        await made(trace, b"a\nb\xff" + b"n" * 250)
+        await create_file(trace, b"a\nb\xff" + b"n" * 250)
         await trace.setxattr(Call(xdata={"a\nb": 1}), Loc(GFID), {"user.x\n": b"1" * 9999, "user.y": b"2" * 9999})
 
     assert all("\n" not in line for line in trace.lines)
@@ -77,7 +77,7 @@ async def test_a_name_cannot_break_or_flood_a_line() -> None:
     assert "<9999 bytes>" in trace.lines[1]
 
 
-async def test_a_lock_that_waits_is_written_when_it_is_granted() -> None:
+async def test_blocking_lock_is_traced_when_granted() -> None:
     trace = Trace("t", [Memory("brick")])
     async with Graph(trace):
         await trace.inodelk(Call(lk_owner=b"a"), "d", ROOT_LOC, LockCommand.SET, Flock())
@@ -91,13 +91,13 @@ async def test_a_lock_that_waits_is_written_when_it_is_granted() -> None:
     assert sorted("WAIT" in line for line in trace.lines) == [False, False, True]
 
 
-async def test_what_was_answered_at_once_still_is() -> None:
+async def test_traced_synchronous_reply_stays_synchronous() -> None:
     trace = Trace("t", [Memory("brick")])
     async with Graph(trace):
         assert isinstance(trace.stat(Call(), ROOT_LOC), ReadyReply)
 
 
-async def test_a_child_that_is_a_coroutine_is_traced_too() -> None:
+async def test_asynchronous_fop_is_traced_on_completion() -> None:
     class Slow(Translator):
         async def stat(self, call: Call, loc: Loc) -> Attributes:
             return await self.child.stat(call, loc)
@@ -107,9 +107,9 @@ async def test_a_child_that_is_a_coroutine_is_traced_too() -> None:
 
     trace = Trace("t", [Slow("slow", [Memory("brick")])])
     async with Graph(trace):
-        answer: Awaitable[Any] = trace.stat(Call(), ROOT_LOC)
+        reply: Awaitable[Any] = trace.stat(Call(), ROOT_LOC)
         assert not trace.lines
-        await answer
+        await reply
         with pytest.raises(PermissionError):
             await trace.access(Call(), ROOT_LOC, 4)
 
@@ -139,7 +139,7 @@ async def test_history_is_bounded_and_lines_go_to_the_logger(caplog: pytest.LogC
         ({"include_ops": "stat,access", "exclude_ops": "ACCESS"}, ["stat"]),
     ],
 )
-async def test_filters_choose_which_fops_are_written(filters: dict[str, Any], written: list[str]) -> None:
+async def test_filters_select_traced_fops(filters: dict[str, Any], written: list[str]) -> None:
     trace = Trace("t", [Memory("brick")], **filters)
     async with Graph(trace):
         assert isinstance(trace.stat(Call(), ROOT_LOC), ReadyReply)
@@ -149,7 +149,7 @@ async def test_filters_choose_which_fops_are_written(filters: dict[str, Any], wr
     assert [line.split()[1].split("(")[0] for line in trace.lines] == written
 
 
-def test_a_filter_with_an_unknown_fop_names_the_nearest_one() -> None:
+def test_unknown_fop_in_filter_suggests_closest_match() -> None:
     fields, wrong = read_text(Trace, {"include-ops": "lookup,writve", "exclude-ops": "read"})
 
     assert fields == {"exclude_ops": ("readv",)}

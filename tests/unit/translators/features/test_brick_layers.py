@@ -1,4 +1,4 @@
-"""features/locks and features/index: stock volfiles load, and the layers vanish."""
+"""features/locks and features/index accept stock volfiles, and add no overhead to fops."""
 
 import pytest
 
@@ -40,7 +40,7 @@ end-volume
 
 
 @pytest.mark.parametrize("locks", ["features/locks", "features/posix-locks"])
-def test_the_options_of_a_stock_volfile_are_accepted(locks: str) -> None:
+def test_options_of_stock_volfile_are_accepted(locks: str) -> None:
     graph = link(parse(BRICK.format(locks=locks)))
 
     assert [type(node) for node in graph.nodes] == [Memory, Locks, Index]
@@ -48,28 +48,28 @@ def test_the_options_of_a_stock_volfile_are_accepted(locks: str) -> None:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("notices", [True, False])
-async def test_the_brick_does_as_the_options_of_its_locks_say(notices: bool) -> None:
-    heard: list[float] = []
+async def test_locks_options_control_contention_notifications(notices: bool) -> None:
+    notified_at: list[float] = []
 
     class Top(Translator):
         def notify(self, event: Event) -> None:
             if isinstance(event, Contention):
-                heard.append(clock.now)
+                notified_at.append(clock.now)
             else:
                 super().notify(event)
 
-    brick, clock = Memory("brick"), Standing()
+    brick, clock = Memory("brick"), ManualClock()
     top = Top("top", [Locks("locks", [brick], notify_contention=notices, notify_contention_delay=2)])
     async with Graph(top, Seams(clock=clock)):
         await top.inodelk(Call(lk_owner=b"a"), "d", ROOT_LOC, LockCommand.SET, Flock())
         for clock.now in (0.0, 1.9, 2.0, 3.0, 4.0):
             with pytest.raises(BlockingIOError):
                 await top.inodelk(Call(lk_owner=b"b"), "d", ROOT_LOC, LockCommand.SET, Flock())
-    assert heard == ([0.0, 2.0, 4.0] if notices else [])
+    assert notified_at == ([0.0, 2.0, 4.0] if notices else [])
 
 
-class Standing(Clock):
-    """A clock that is set by hand."""
+class ManualClock(Clock):
+    """A clock that the test sets."""
 
     now = 0.0
 
@@ -78,7 +78,7 @@ class Standing(Clock):
 
 
 @pytest.mark.parametrize("layer", [Locks, Index])
-def test_every_fop_is_the_childs_own_once_linked(layer: type[Locks | Index]) -> None:
+def test_layer_binds_every_fop_directly_to_child(layer: type[Locks | Index]) -> None:
     brick = Memory("brick")
     graph = Graph(layer("layer", [brick]))
 

@@ -53,7 +53,7 @@ def stored(disk):
 
 
 @pytest.mark.parametrize("brick", ["memory", soak("posix")])
-def test_the_cipher_keeps_every_contract(secrets, disk, brick):
+def test_cipher_passes_conformance(secrets, disk, brick):
     def new_brick():
         return Memory("brick") if brick == "memory" else Posix("brick", directory=tempfile.mkdtemp(dir=disk))
 
@@ -94,7 +94,7 @@ async def test_damage_is_detected_and_can_be_overwritten(secrets, disk):
             assert await vol.read_bytes("/f") == b"new"
 
 
-async def test_an_open_file_follows_a_new_header(secrets, disk):
+async def test_open_file_picks_up_new_header_after_rewrite(secrets, disk):
     async with opened(disk, secrets["key"]) as vol:
         await vol.write_bytes("/f", b"first")
         async with vol.open("/f", "r+b") as file:
@@ -111,7 +111,7 @@ async def test_an_open_file_follows_a_new_header(secrets, disk):
 
 
 @pytest.mark.parametrize("right", ["key", "passphrase"])
-async def test_a_wrong_secret_stops_the_start_and_changes_nothing(secrets, disk, right):
+async def test_wrong_secret_stops_start_and_changes_nothing(secrets, disk, right):
     async with opened(disk, secrets[right]) as vol:
         await vol.write_bytes("/f", TEXT)
     before = stored(disk)
@@ -126,7 +126,7 @@ async def test_a_wrong_secret_stops_the_start_and_changes_nothing(secrets, disk,
         assert await vol.read_bytes("/f") == TEXT
 
 
-async def test_plain_files_are_refused(secrets, disk):
+async def test_cipher_refuses_brick_with_plaintext_files(secrets, disk):
     (disk / "plain").write_text("text")
     with pytest.raises(OSError) as caught:
         async with opened(disk, secrets["key"]):
@@ -136,7 +136,7 @@ async def test_plain_files_are_refused(secrets, disk):
     assert not (disk / RECORD).exists()
 
 
-async def test_an_empty_child_stays_empty_until_the_first_file(secrets, disk):
+async def test_key_record_is_written_with_first_entry(secrets, disk):
     async with opened(disk, secrets["key"]) as vol:
         assert await vol.listdir("/") == []
         assert not (disk / RECORD).exists()
@@ -144,7 +144,7 @@ async def test_an_empty_child_stays_empty_until_the_first_file(secrets, disk):
         assert (disk / RECORD).exists()
 
 
-async def test_the_key_record_is_hidden_and_protected(secrets):
+async def test_key_record_is_hidden_and_protected(secrets):
     top = Cipher("cipher", [Memory("brick")], **secrets["key"])
     async with volgraph.open(top):
         files = Files(top, Call())
@@ -184,7 +184,7 @@ async def test_either_copy_of_the_record_restores_the_other(secrets, lost):
         assert await below.read_bytes("/" + RECORD) == await below.getxattr("/", XATTR)
 
 
-async def test_a_child_that_returns_with_another_key_stays_offline(secrets):
+async def test_child_that_returns_with_another_key_stays_offline(secrets):
     foreign, brick = Memory("foreign"), Memory("brick")
     async with volgraph.open(Cipher("cipher", [foreign], **secrets["other key"])) as vol:
         await vol.write_bytes("/f", TEXT)
@@ -207,7 +207,7 @@ async def test_a_child_that_returns_with_another_key_stays_offline(secrets):
 
 
 @pytest.mark.virtual_time
-async def test_a_wrong_key_for_a_slow_remote_child_keeps_the_node_offline(secrets):
+async def test_wrong_key_keeps_slow_remote_child_offline(secrets):
     class Slow(Translator):
         remote = True
 
@@ -229,7 +229,7 @@ async def test_a_wrong_key_for_a_slow_remote_child_keeps_the_node_offline(secret
         assert "wrong key" in cipher.down_reason
 
 
-async def test_opening_waits_for_the_check_of_a_child_that_was_down(secrets):
+async def test_open_waits_for_key_check_of_returning_child(secrets):
     brick = Memory("brick")
     brick.crash()
     async with Graph(Cipher("cipher", [brick], **secrets["passphrase"])) as graph:
@@ -240,7 +240,7 @@ async def test_opening_waits_for_the_check_of_a_child_that_was_down(secrets):
 
 
 @pytest.mark.parametrize("second", ["passphrase", "other passphrase"])
-async def test_clients_that_started_on_an_empty_child_agree_on_one_key(secrets, second):
+async def test_clients_starting_on_empty_child_share_one_key(secrets, second):
     bricks = [Memory("one")]
     bricks.append(Memory("two", store=bricks[0].store))
     async with (
@@ -257,7 +257,7 @@ async def test_clients_that_started_on_an_empty_child_agree_on_one_key(secrets, 
             assert await one.listdir("/") == ["one"]
 
 
-async def test_a_unify_keeps_its_passphrase_without_the_disk_that_has_the_record(secrets, tmp_path):
+async def test_passphrase_survives_loss_of_unify_brick_with_key_record(secrets, tmp_path):
     def pool(secret):
         names, *disks = (Posix(name, directory=str(tmp_path / name)) for name in ("names", "a", "b"))
         return volgraph.open(Cipher("cipher", [Unify("pool", disks, namespace=names, scheduler="rr")], **secret))
@@ -290,13 +290,13 @@ def spec(*options):
 @pytest.mark.parametrize(
     ("options", "line"), [((), 4), (("key-file /k", "passphrase-file /p"), 7), (("key " + "11" * 32,), 6)]
 )
-async def test_bad_options_are_located(options, line):
+async def test_invalid_option_error_has_line_number(options, line):
     with pytest.raises(SpecError, match=f":{line}:"):
         async with volgraph.open(spec(*options)):
             pass
 
 
-async def test_a_missing_key_file_is_named(tmp_path):
+async def test_missing_key_file_error_names_its_path(tmp_path):
     with pytest.raises(FileNotFoundError, match=str(tmp_path / "none")):
         async with volgraph.open(spec(f"key-file {tmp_path / 'none'}")):
             pass

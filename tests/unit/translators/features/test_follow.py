@@ -53,7 +53,7 @@ async def codes(volume):
 
 @both_kinds
 @pytest.mark.parametrize("encrypted", [False, True])
-async def test_a_restore_equals_the_volume(kind, encrypted, key_file):
+async def test_restore_equals_volume(kind, encrypted, key_file):
     site = Site(kind, key_file=key_file if encrypted else None)
     async with site.open() as volume:
         await populate(volume)
@@ -68,7 +68,7 @@ async def test_a_restore_equals_the_volume(kind, encrypted, key_file):
 
 @both_kinds
 @pytest.mark.both_loops
-async def test_changes_follow_in_the_background_under_their_own_paths(kind):
+async def test_changes_are_uploaded_in_background_under_same_paths(kind):
     site = Site(kind, delay=1)
     async with site.open() as volume:
         await volume.makedirs("/a/b")
@@ -96,7 +96,7 @@ async def test_changes_follow_in_the_background_under_their_own_paths(kind):
         assert (await lag(volume)).in_sync
 
 
-async def test_the_requests_for_an_idle_volume_a_new_file_and_a_rename():
+async def test_each_change_costs_expected_target_requests():
     site = Site(delay=1)
     async with site.open() as volume:
         await volume.write_bytes("/first", b"1")
@@ -114,7 +114,7 @@ async def test_the_requests_for_an_idle_volume_a_new_file_and_a_rename():
         assert await requests(volume.rename("/new", "/moved")) == {"list": 1, "copy": 1, "create": 4, "delete": 1}
 
 
-async def test_an_edit_that_keeps_size_and_mtime_is_found_by_the_next_process():
+async def test_edit_with_same_size_and_mtime_is_detected_after_restart():
     site = Site()
     async with site.open() as volume:
         await volume.write_bytes("/f", b"old")
@@ -130,7 +130,7 @@ async def test_an_edit_that_keeps_size_and_mtime_is_found_by_the_next_process():
     assert await site.files() == {"f": b"new"}
 
 
-async def test_more_changes_than_can_be_recorded_cause_a_full_scan(monkeypatch):
+async def test_change_log_overflow_triggers_full_scan(monkeypatch):
     monkeypatch.setattr(changes, "RECORDED_MAX", 5)
     site = Site(delay=1)
     async with site.open() as volume:
@@ -146,7 +146,7 @@ async def test_more_changes_than_can_be_recorded_cause_a_full_scan(monkeypatch):
         assert await site.files() == {"449": b"x"}
 
 
-async def test_excluded_paths_are_not_copied_and_a_move_to_the_trash_is_a_deletion():
+async def test_excluded_paths_are_skipped_and_trashed_files_deleted():
     site = Site(delay=1, exclude="/.trashcan, *.tmp")
     async with site.open() as volume:
         await volume.makedirs("/d/.trashcan")
@@ -160,7 +160,7 @@ async def test_excluded_paths_are_not_copied_and_a_move_to_the_trash_is_a_deleti
     assert await site.files() == {"d/.trashcan/kept": b"x"}
 
 
-async def test_the_index_is_compacted(monkeypatch):
+async def test_index_is_compacted(monkeypatch):
     monkeypatch.setattr(store, "SEGMENTS_BEFORE_SNAPSHOT", 3)
     monkeypatch.setattr(store, "SEGMENT_BYTES", 500)
     site = Site()
@@ -175,7 +175,7 @@ async def test_the_index_is_compacted(monkeypatch):
     assert not {segment_key(number) for number in range(20)} & set(await site.objects())
 
 
-async def test_the_rate_is_limited():
+async def test_uploads_respect_rate_limit():
     site = Site(rate="1MB")
     async with site.open() as volume:
         await volume.write_bytes("/f", bytes(LARGE))
@@ -212,7 +212,7 @@ async def test_encryption_hides_contents_names_and_attributes(tmp_path, monkeypa
 # --- whole versions ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_file_that_keeps_changing_keeps_its_last_version_and_is_named():
+async def test_constantly_changing_file_keeps_last_version_and_is_reported():
     site = Site(delay=1, max_lag=60)
     site.link.seconds = 0.5
     async with site.open() as volume:
@@ -248,7 +248,7 @@ class SplitWrites(Translator):
         return attrs.evolve(reply, count=4)
 
 
-async def test_a_write_in_flight_is_not_sent_in_part():
+async def test_write_in_flight_is_not_sent_in_part():
     site = Site()
     async with site.open_over(SplitWrites("split", [Memory("m")])) as volume:
         await volume.write_bytes("/f", b"old?")
@@ -264,7 +264,7 @@ async def test_a_write_in_flight_is_not_sent_in_part():
 # --- deletions --------------------------------------------------------------------------------------------------------
 
 
-async def test_a_backlog_does_not_hold_deletions_back():
+async def test_backlog_does_not_hold_deletions_back():
     site = Site(delay=1, rate="10KB")
     async with site.open() as volume:
         await volume.write_bytes("/old", b"x")
@@ -281,7 +281,7 @@ async def test_a_backlog_does_not_hold_deletions_back():
         assert await site.files() == {"small": b"y"}
 
 
-async def test_a_stale_replica_neither_deletes_nor_rolls_back():
+async def test_stale_replica_neither_deletes_nor_rolls_back():
     site = Site()
     async with site.open() as volume:
         await volume.write_bytes("/changed", b"old")
@@ -326,7 +326,7 @@ async def test_deletions_wait_until_every_replica_is_back_and_healed():
         assert await site.files() == {"g": b"y"}
 
 
-async def test_an_offline_disk_of_a_pool_deletes_nothing():
+async def test_offline_disk_of_pool_deletes_nothing():
     site, disks = Site(delay=1, scan_interval=10), [Memory("a"), Memory("b")]
     async with site.open_over(Unify("pool", disks, namespace=Memory("names"), scheduler="rr")) as volume:
         for number in range(6):
@@ -354,7 +354,7 @@ class BadListings(Translator):
 
 
 @pytest.mark.parametrize("fault", ["fails", "omits"])
-async def test_a_bad_listing_deletes_nothing(fault):
+async def test_bad_listing_deletes_nothing(fault):
     site, disk = Site(), new_disks()[0]
     async with site.open_over(Memory("m", store=disk)) as volume:
         await volume.mkdir("/d")
@@ -368,7 +368,7 @@ async def test_a_bad_listing_deletes_nothing(fault):
         assert fault == "omits" or (report.failed and not (await lag(volume)).in_sync)
 
 
-async def test_a_directory_that_moves_during_a_scan_is_not_deleted():
+async def test_directory_that_moves_during_scan_is_not_deleted():
     site = Site()
     slow = DelayGen("slow", [Memory("m")], delay_percentage=100, delay_duration=10**6, enable="readdirp")
     async with site.open_over(slow) as volume:
@@ -384,7 +384,7 @@ async def test_a_directory_that_moves_during_a_scan_is_not_deleted():
         assert await site.files() == {"a/moved/f": b"x"}
 
 
-async def test_a_target_that_refuses_deletions_still_gets_the_uploads():
+async def test_target_that_refuses_deletions_still_gets_uploads():
     async def refuse(keys):
         raise fail(errno.EACCES)
 
@@ -400,7 +400,7 @@ async def test_a_target_that_refuses_deletions_still_gets_the_uploads():
         assert await site.files() == {"old": b"x", "new": b"y"}
 
 
-async def test_empty_directories_left_on_the_target_give_way_to_a_file():
+async def test_file_replaces_leftover_empty_directories_on_target():
     site = Site("volume")
     async with site.far_volume() as far:
         await far.makedirs("/f/left/over")
@@ -430,7 +430,7 @@ async def test_foreign_objects_stay_and_damaged_ones_are_sent_again():
 
 @both_kinds
 @pytest.mark.parametrize("has_files", [False, True])
-async def test_another_volume_is_refused_and_changes_nothing(kind, has_files):
+async def test_target_owned_by_another_volume_is_refused(kind, has_files):
     site = Site(kind)
     async with site.open() as volume:
         await volume.write_bytes("/f", b"x")
@@ -449,7 +449,7 @@ async def test_another_volume_is_refused_and_changes_nothing(kind, has_files):
     assert any(each.line.startswith("volgraph restore") for each in health.commands)
 
 
-async def test_a_target_with_foreign_files_is_not_claimed():
+async def test_target_with_foreign_files_is_not_claimed():
     site = Site()
     site.bucket.write("theirs", b"x")
     async with site.open() as volume:
@@ -459,7 +459,7 @@ async def test_a_target_with_foreign_files_is_not_claimed():
 
 
 @both_kinds
-async def test_a_restore_takes_the_target_over_and_the_old_volume_is_refused(kind):
+async def test_restore_takes_over_target_and_fences_old_volume(kind):
     site = Site(kind)
     async with site.open(delay=1) as old:
         await old.write_bytes("/f", b"x")
@@ -476,7 +476,7 @@ async def test_a_restore_takes_the_target_over_and_the_old_volume_is_refused(kin
         assert await codes(old) == ["not-owner"]
 
 
-async def test_a_target_that_changes_during_a_restore_is_not_taken_over():
+async def test_target_that_changes_during_restore_is_not_taken_over():
     site = Site()
     async with site.open() as old, site.open(new_disks()) as new:
         await old.write_bytes("/f", b"x")
@@ -497,7 +497,7 @@ async def test_a_target_that_changes_during_a_restore_is_not_taken_over():
         assert await new.read_bytes("/late") == b"y"
 
 
-async def test_an_encrypted_target_without_its_index_is_not_taken_over(key_file):
+async def test_encrypted_target_without_its_index_is_not_taken_over(key_file):
     site = Site(key_file=key_file)
     async with site.open() as volume:
         await volume.write_bytes("/f", b"x")
@@ -511,7 +511,7 @@ async def test_an_encrypted_target_without_its_index_is_not_taken_over(key_file)
     assert (report.missed, report.took_over) == (1, False)
 
 
-async def test_a_server_that_comes_back_without_its_disk_deletes_nothing():
+async def test_server_returning_with_empty_disk_deletes_nothing_on_target():
     site, network, disk = Site(delay=1), SimNetwork(1), new_disks()[0]
 
     def serving(store):
@@ -538,7 +538,7 @@ async def test_a_server_that_comes_back_without_its_disk_deletes_nothing():
             assert (await codes(volume), await site.files()) == ([], {"f": b"x"})
 
 
-async def test_a_replaced_disk_inherits_the_id():
+async def test_target_ownership_survives_replacing_every_disk():
     site = Site()
     async with site.open() as volume:
         await heal(volume)
@@ -553,7 +553,7 @@ async def test_a_replaced_disk_inherits_the_id():
     assert await site.files() == {"f": b"x"}
 
 
-async def test_two_clients_of_one_server_take_turns():
+async def test_two_followers_of_one_server_converge_and_go_idle():
     site, network = Site(delay=1), SimNetwork(1)
     server = Server("server", [Memory("brick")], listen_port=24007, auth={"brick": "*"})
 
@@ -583,7 +583,7 @@ async def test_two_clients_of_one_server_take_turns():
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("freezes_after", [0, 1.3])
-async def test_a_silent_server_delays_neither_start_nor_writes_nor_stop(freezes_after):
+async def test_silent_server_delays_neither_start_nor_writes_nor_stop(freezes_after):
     network = SimNetwork(1, delay=(0.03, 0.03))
     server = Server("server", [Memory("brick")], listen_port=24007, auth={"brick": "*"})
     far = Client("far", remote_host="server", remote_port=24007, remote_subvolume="brick")
@@ -601,7 +601,7 @@ async def test_a_silent_server_delays_neither_start_nor_writes_nor_stop(freezes_
         assert anyio.current_time() - began < freezes_after + 2.1
 
 
-async def test_retries_back_off_and_the_lag_degrades_the_volume_until_the_target_is_back():
+async def test_target_outage_backs_off_retries_and_degrades_volume():
     site = Site(delay=1, max_lag=600)
     async with site.open() as volume:
         await anyio.sleep(5)
@@ -624,7 +624,7 @@ async def test_retries_back_off_and_the_lag_degrades_the_volume_until_the_target
         assert await site.files() == {"f": bytes(1000)}
 
 
-async def test_a_new_process_knows_the_lag_and_the_last_failure_without_the_target():
+async def test_lag_is_known_after_restart_without_contacting_target():
     site = Site()
 
     async def lag_after(step):
@@ -646,7 +646,7 @@ async def test_a_new_process_knows_the_lag_and_the_last_failure_without_the_targ
     assert await lag_after(lambda volume: volume.unlink("/f")) == (False, 0, True)
 
 
-async def test_a_copy_that_was_made_with_other_options_is_not_in_sync(key_file):
+async def test_changed_options_put_target_out_of_sync(key_file):
     site = Site()
     async with site.open(exclude="/f") as volume:
         await volume.write_bytes("/f", b"x")
@@ -657,7 +657,7 @@ async def test_a_copy_that_was_made_with_other_options_is_not_in_sync(key_file):
             assert (await lag(volume)).in_sync is in_sync
 
 
-async def test_a_heal_shows_its_progress():
+async def test_heal_shows_its_progress():
     site = Site(rate="1MB")
     async with site.open() as volume, anyio.create_task_group() as tasks:
         await volume.write_bytes("/f", bytes(LARGE))
@@ -670,7 +670,7 @@ async def test_a_heal_shows_its_progress():
 # --- restore ----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_restore_of_a_path_keeps_existing_files_unless_told_otherwise():
+async def test_restore_keeps_existing_files_without_overwrite():
     site = Site()
     async with site.open() as volume:
         await volume.makedirs("/a/b")
@@ -691,7 +691,7 @@ async def test_a_restore_of_a_path_keeps_existing_files_unless_told_otherwise():
             await volume.admin.restore("/never")
 
 
-async def test_a_restore_keeps_the_attributes_of_existing_directories_unless_told_otherwise():
+async def test_restore_keeps_existing_directory_modes_without_overwrite():
     async def modes():
         return [stat.S_IMODE((await volume.stat(path)).st_mode) for path in ("/", "/private")]
 
@@ -709,7 +709,7 @@ async def test_a_restore_keeps_the_attributes_of_existing_directories_unless_tol
         assert await modes() == before
 
 
-async def test_a_restore_of_one_file_and_then_of_the_rest_equals_the_volume():
+async def test_partial_then_full_restore_equals_volume():
     site = Site()
     async with site.open() as volume:
         await populate(volume)
@@ -723,7 +723,7 @@ async def test_a_restore_of_one_file_and_then_of_the_rest_equals_the_volume():
         assert await tree_of(volume) == expected
 
 
-async def test_an_interrupted_restore_resumes_and_only_then_takes_over():
+async def test_interrupted_restore_resumes_and_only_then_takes_over():
     site = Site("volume")
     async with site.open() as volume:
         await populate(volume)
@@ -756,7 +756,7 @@ def segment_key(number):
 @pytest.mark.parametrize(
     "damage", [b"junk", b"", gzip.compress(bytes(20 << 20)), None], ids=["junk", "empty", "bomb", "gone"]
 )
-async def test_a_damaged_segment_blocks_only_what_it_held(damage, encrypted, key_file):
+async def test_damaged_index_segment_affects_only_its_own_entries(damage, encrypted, key_file):
     site = Site(key_file=key_file if encrypted else None)
     async with site.open() as volume:
         for name in "abc":
@@ -778,7 +778,7 @@ async def test_a_damaged_segment_blocks_only_what_it_held(damage, encrypted, key
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
-async def test_a_damaged_object_is_not_restored(encrypted, key_file):
+async def test_damaged_object_is_not_restored(encrypted, key_file):
     site = Site("volume", key_file=key_file if encrypted else None)
     async with site.open() as volume:
         await volume.write_bytes("/f", b"x" * 100)
@@ -796,7 +796,7 @@ async def test_a_damaged_object_is_not_restored(encrypted, key_file):
     assert [(note.outcome, note.path) for note in report.notes] == [("failed", b"/f")]
 
 
-async def test_a_hostile_index_cannot_write_outside_the_requested_tree():
+async def test_hostile_index_cannot_write_outside_requested_tree():
     site = Site()
     async with site.open() as volume:
         await volume.mkdir("/in")
@@ -857,7 +857,7 @@ def spec(*options):
         ("target far", "key-file /a", "passphrase-file /b"),
     ],
 )
-def test_an_invalid_spec_is_refused_with_a_location_and_a_hint(options):
+def test_invalid_spec_is_refused_with_location_and_hint(options):
     with pytest.raises(SpecError) as raised:
         volgraph.link(spec(*options))
 
@@ -895,7 +895,7 @@ async def health_after_a_round(url, **options):
 
 
 @pytest.mark.parametrize("url", ["s3://bucket", "gs://bucket", "az://container"])
-async def test_without_credentials_no_store_is_constructed_unless_the_spec_asks(url, stores, monkeypatch):
+async def test_missing_credentials_prevent_connecting_unless_instance_credentials_are_enabled(url, stores, monkeypatch):
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "half a login")
     monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_NAME", "half a login")
 

@@ -128,7 +128,7 @@ async def test_restore_of_an_earlier_state_keeps_the_later_one(on_new_disks):
     assert contents_of((await site.restored(as_of=later))[0]) == {"/f": b"2", "/g": b"3"}
 
 
-async def test_state_with_pending_uploads_is_not_whole_and_names_the_last_complete_one():
+async def test_restore_of_incomplete_state_names_last_complete_one():
     site = Site(rate=1000)
     async with site.open() as volume:
         await send(volume, monday=b"1", other=b"2")
@@ -149,7 +149,7 @@ async def test_state_with_pending_uploads_is_not_whole_and_names_the_last_comple
 
 
 @pytest.mark.parametrize(("keep", "log"), [("1d", {"/log": b"1"}), ("2h", {})])
-async def test_thinned_file_is_named_and_the_rest_of_its_state_is_restored(keep, log):
+async def test_thinned_version_is_reported_and_other_files_are_restored(keep, log):
     site = Site(keep=keep)
     async with site.open() as volume:
         await anyio.sleep(3600 - await send(volume) % 3600)
@@ -224,7 +224,7 @@ async def test_check_reads_shared_objects_once_and_writes_nothing(key_file):
 
 
 @pytest.mark.parametrize("is_moved", [False, True])
-async def test_check_does_not_blame_the_current_object_for_a_missing_version(is_moved):
+async def test_check_does_not_blame_current_object_for_missing_version(is_moved):
     site = Site()
     async with site.open() as volume:
         await send(volume, f=b"1")
@@ -271,7 +271,7 @@ async def test_unindexed_plain_upload_is_unverified_unless_truncated():
     assert ("failed", "/new") in notes_of((await site.restored())[1])
 
 
-async def test_unidentified_encrypted_objects_need_anyway(key_file):
+async def test_takeover_with_unidentified_encrypted_objects_must_be_forced(key_file):
     site = Site(key_file=key_file)
     async with site.open() as volume:
         earlier = await send(volume, first=b"1")
@@ -362,7 +362,7 @@ async def test_file_on_an_offline_disk_is_never_replaced():
 
 
 @attrs.define(eq=False)
-class Faulty(Translator):
+class FailsChosenValues(Translator):
     """Cannot read the files whose data is b"bad", and refuses to set what `refused` names."""
 
     refused: str = attrs.field(kw_only=True, default="")
@@ -383,8 +383,8 @@ class Faulty(Translator):
         return await self.child.setattr(call, loc, attributes)
 
 
-async def test_damaged_file_is_replaced_only_with_overwrite_and_all_replicas_online():
-    bricks = [Faulty(name, [Memory(f"disk-{name}")]) for name in "ab"]
+async def test_replacing_damaged_file_needs_overwrite_and_all_replicas():
+    bricks = [FailsChosenValues(name, [Memory(f"disk-{name}")]) for name in "ab"]
     async with Site().open_over(Afr("mirror", bricks)) as volume:
         await send(volume, f=b"good")
         await volume.write_bytes("/f", b"bad")
@@ -400,7 +400,7 @@ async def test_damaged_file_is_replaced_only_with_overwrite_and_all_replicas_onl
 
 
 @attrs.define(eq=False)
-class Offline(Memory):
+class OfflineBrick(Memory):
     def notify(self, event):
         if isinstance(event, ParentUp):
             self.crash()
@@ -413,7 +413,7 @@ async def test_conflicting_versions_become_conflict_copies(is_recreated, in_pool
 
     def stack(offline=""):
         bricks = [Memory(name, store=store) for name, store in zip("ab", site.disks, strict=True)]
-        mirror = Afr("mirror", [Offline(each.name) if each.name == offline else each for each in bricks])
+        mirror = Afr("mirror", [OfflineBrick(each.name) if each.name == offline else each for each in bricks])
         return Unify("pool", [mirror], namespace=Memory("names", store=names)) if in_pool else mirror
 
     async with site.open_over(stack()) as volume:
@@ -462,7 +462,7 @@ async def test_file_is_private_if_its_permissions_cannot_be_set(refused):
         await volume.setxattr("/f", ACCESS, ACL)
         await send(volume)
 
-    async with site.open_over(Faulty("new", [Memory("m")], refused=refused)) as volume:
+    async with site.open_over(FailsChosenValues("new", [Memory("m")], refused=refused)) as volume:
         for _ in range(2):
             assert notes_of(await volume.restore_offsite("/f")) == [("partial", "/f")]
             assert await mode_of(volume, "/f") == 0o700

@@ -39,8 +39,8 @@ REFUSED = {
 # fmt: on
 
 
-class Witness(Translator):
-    """A child that takes every fop with any arguments, and notes its name."""
+class FopRecorder(Translator):
+    """A child that accepts every fop with any arguments, and records its name."""
 
     children_allowed = (0, 0)
 
@@ -60,27 +60,27 @@ def call(node: Translator, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", FOPS)
-def test_a_fop_is_refused_if_and_only_if_it_changes_something(name: str) -> None:
-    witness = Witness()
-    node = ReadOnly("ro", [witness])
+def test_only_modifying_fops_fail_with_erofs(name: str) -> None:
+    recorder = FopRecorder()
+    node = ReadOnly("ro", [recorder])
     Graph(node)
     if name in REFUSED:
         with pytest.raises(OSError, match=f"ro: {name}") as caught:
             call(node, name)
-        assert (caught.value.errno, witness.seen) == (errno.EROFS, [])
+        assert (caught.value.errno, recorder.seen) == (errno.EROFS, [])
     else:
         call(node, name)
-        assert witness.seen == [name]
+        assert recorder.seen == [name]
 
 
-def test_every_fop_of_a_changing_kind_is_refused_except_fsync() -> None:
+def test_every_fop_of_changing_kind_is_refused_except_fsync() -> None:
     kinds = (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY)
 
     assert {name for name, kind in FOPS.items() if kind in kinds} - REFUSED == {"fsync"}
 
 
 @pytest.mark.parametrize("flags", [os.O_WRONLY, os.O_RDWR, os.O_TRUNC, os.O_CREAT, os.O_RDWR | os.O_APPEND])
-async def test_a_file_opens_for_reading_alone(flags: int) -> None:
+async def test_open_for_writing_fails_with_erofs(flags: int) -> None:
     brick = Memory("brick")
     node = ReadOnly("ro", [brick])
     async with Graph(node):
@@ -99,7 +99,7 @@ async def test_a_file_opens_for_reading_alone(flags: int) -> None:
 
 
 @pytest.mark.parametrize(("mask", "allowed"), [(0, True), (4, True), (5, True), (2, False), (6, False)])
-async def test_no_caller_has_the_right_to_write(mask: int, allowed: bool) -> None:
+async def test_access_denies_write_permission(mask: int, allowed: bool) -> None:
     node = ReadOnly("ro", [Memory("brick")])
     async with Graph(node):
         if allowed:
@@ -110,7 +110,7 @@ async def test_no_caller_has_the_right_to_write(mask: int, allowed: bool) -> Non
             assert caught.value.errno == errno.EROFS
 
 
-async def test_a_volume_over_it_reads_and_refuses(tmp_path: Path) -> None:
+async def test_read_only_volume_allows_reads_and_refuses_changes(tmp_path: Path) -> None:
     import volgraph
 
     (tmp_path / "f").write_bytes(b"here before")
@@ -126,7 +126,7 @@ async def test_a_volume_over_it_reads_and_refuses(tmp_path: Path) -> None:
     assert (tmp_path / "f").read_bytes() == b"here before"
 
 
-def test_switched_off_it_hands_everything_on() -> None:
+def test_disabled_read_only_passes_conformance() -> None:
     text = """
         volume brick
           type storage/memory
@@ -144,7 +144,7 @@ def test_switched_off_it_hands_everything_on() -> None:
     testing.check(lambda child: ReadOnly("ro", [child], read_only=False))
 
 
-async def test_what_it_does_not_refuse_is_answered_as_the_child_answers() -> None:
+async def test_allowed_fop_is_not_wrapped_in_coroutine() -> None:
     node = ReadOnly("ro", [Memory("brick")])
     async with Graph(node):
         assert isinstance(node.stat(Call(), ROOT_LOC), ReadyReply | ReplyFuture)

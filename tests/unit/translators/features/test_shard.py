@@ -1,4 +1,4 @@
-"""features/shard: where the blocks of a file lie, and that callers cannot tell."""
+"""features/shard: where the blocks of a file are stored, and that sharding is invisible to callers."""
 
 import errno
 import os
@@ -80,39 +80,39 @@ async def stored(brick: Translator) -> list[tuple[int, int]]:
     return sorted(sizes)
 
 
-async def said(brick: Translator, name: bytes) -> tuple[int, Size, int]:
-    """What a file says of itself: the size of its blocks, its own size, and that of its first block."""
-    asked: Xdata = {BLOCK_SIZE_KEY: 8, SIZE_KEY: 32}
-    found = await brick.lookup(Call(xdata=asked), Loc(parent=ROOT_GFID, name=name))
+async def stored_sizes(brick: Translator, name: bytes) -> tuple[int, Size, int]:
+    """Return a file's stored block size and total size, and the size of its first block."""
+    xdata: Xdata = {BLOCK_SIZE_KEY: 8, SIZE_KEY: 32}
+    found = await brick.lookup(Call(xdata=xdata), Loc(parent=ROOT_GFID, name=name))
     assert found.xdata is not None
     size = Size.unpacked(found.xdata[SIZE_KEY], found.iatt.gfid)
     return int.from_bytes(found.xdata[BLOCK_SIZE_KEY], "big"), size, found.iatt.size
 
 
-async def test_blocks_lie_where_glusterfs_looks_for_them() -> None:
+async def test_block_layout_matches_glusterfs() -> None:
     brick = Memory("brick")
     megabyte = 1 << 20
     async with volgraph.open(shard(brick, size=4 * megabyte)) as volume:
         await volume.write_bytes("/short", bytes(100))
-        assert await said(brick, b"short") == (4 * megabyte, Size(100, 8), 100)
+        assert await stored_sizes(brick, b"short") == (4 * megabyte, Size(100, 8), 100)
         assert not await stored(brick)
 
         await volume.write_bytes("/long", b"x" * 10 * megabyte)
         assert await stored(brick) == [(1, 4 * megabyte), (2, 2 * megabyte)]
-        assert await said(brick, b"long") == (4 * megabyte, Size(10 * megabyte, 20480), 4 * megabyte)
+        assert await stored_sizes(brick, b"long") == (4 * megabyte, Size(10 * megabyte, 20480), 4 * megabyte)
         await volume.truncate("/long", 5 * megabyte)
         assert await stored(brick) == [(1, megabyte)]
-        assert await said(brick, b"long") == (4 * megabyte, Size(5 * megabyte, 10240), 4 * megabyte)
+        assert await stored_sizes(brick, b"long") == (4 * megabyte, Size(5 * megabyte, 10240), 4 * megabyte)
         await volume.unlink("/long")
 
         async with await volume.open("/far", "w") as file:
             await file.pwrite(b"end", 13 * megabyte)
         assert await stored(brick) == [(3, megabyte + 3)]
-        assert (await said(brick, b"far"))[1].length == 13 * megabyte + 3
+        assert (await stored_sizes(brick, b"far"))[1].length == 13 * megabyte + 3
         await volume.truncate("/far", 0)
         await volume.truncate("/far", 20 * megabyte)
         assert not await stored(brick)
-        assert await said(brick, b"far") == (4 * megabyte, Size(20 * megabyte, 0), 0)
+        assert await stored_sizes(brick, b"far") == (4 * megabyte, Size(20 * megabyte, 0), 0)
         assert (await volume.stat("/far")).st_size == 20 * megabyte
 
 
@@ -127,8 +127,8 @@ CHANGES: dict[str, Callable[[Translator, Fd], Awaitable[object]]] = {
 
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("on_one_brick", [False, True])
-async def test_the_directory_of_blocks_is_on_all_bricks_once_a_file_has_bytes(change: str, on_one_brick: bool) -> None:
-    """Without it a mount of GlusterFS reads zeros. The file is one that another client has made."""
+async def test_first_change_creates_shard_directory_on_all_bricks(change: str, on_one_brick: bool) -> None:
+    """Without it a GlusterFS mount reads zeros. Another client has created the file."""
     stores = [MemoryStore(), MemoryStore()]
 
     def spread() -> Distribute:
@@ -149,7 +149,7 @@ async def test_the_directory_of_blocks_is_on_all_bricks_once_a_file_has_bytes(ch
 
 STACKS: dict[str, Callable[[Path], Translator]] = {
     "memory": lambda _: Memory("brick"),
-    "posix": lambda folder: Posix("brick", directory=folder),
+    "posix": lambda directory: Posix("brick", directory=directory),
     "spread": lambda _: Distribute("all", [Memory("a"), Memory("b")]),
     "three-copies": lambda _: Afr("mirror", [Memory(name) for name in "abc"]),
 }
@@ -158,19 +158,21 @@ STACKS: dict[str, Callable[[Path], Translator]] = {
 @pytest.mark.parametrize("stack", STACKS)
 @pytest.mark.parametrize("seed", range(3))
 @real_asyncio
-async def test_a_file_in_blocks_is_like_a_row_of_bytes(stack: str, seed: int, tmp_path: Path) -> None:
+async def test_sharded_file_matches_bytearray_model(stack: str, seed: int, tmp_path: Path) -> None:
     async with volgraph.open(shard(STACKS[stack](tmp_path))) as volume:
-        await play([volume.graph.top], random.Random(seed), 150)
+        await check_against_model([volume.graph.top], random.Random(seed), 150)
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_two_clients_see_one_file(seed: int) -> None:
+async def test_two_clients_see_each_others_changes(seed: int) -> None:
     async with two_clients() as clients:
-        await play(clients, random.Random(seed), 300)
+        await check_against_model(clients, random.Random(seed), 300)
 
 
-async def play(clients: list[Translator] | tuple[Translator, ...], rng: random.Random, steps: int) -> None:
-    """Do the same to a file and to a bytearray, by turns through each client, and compare what is read."""
+async def check_against_model(
+    clients: list[Translator] | tuple[Translator, ...], rng: random.Random, steps: int
+) -> None:
+    """Apply random fops through random clients, and compare the file with a bytearray model."""
     call, model = Call(client="test"), bytearray()
     made = Call(client="test", xdata={"gfid-req": Gfid(rng.randbytes(16))})
     fds: list[tuple[Translator, Fd, Fd]] = []
@@ -223,7 +225,7 @@ async def play(clients: list[Translator] | tuple[Translator, ...], rng: random.R
 
 
 async def check_holes(client: Translator, fd: Fd, model: bytearray, offset: int) -> None:
-    """Between the place that was asked for and the data that is found there are only zeros."""
+    """Assert that SEEK_DATA skips only zeros."""
     call = Call()
     if offset >= len(model) or not any(model[offset:]):
         with pytest.raises(OSError) as caught:
@@ -238,7 +240,7 @@ async def check_holes(client: Translator, fd: Fd, model: bytearray, offset: int)
 
 
 @pytest.mark.both_loops
-async def test_two_clients_append_at_once_and_no_line_is_lost() -> None:
+async def test_concurrent_appends_from_two_clients_lose_no_line() -> None:
     async with two_clients() as clients:
         made = Call(xdata={"gfid-req": Gfid(b"g" * 16)})
         fds = [Fd(Gfid(b"g" * 16), os.O_RDWR | os.O_APPEND) for _ in clients]
@@ -258,9 +260,9 @@ async def test_two_clients_append_at_once_and_no_line_is_lost() -> None:
             client.release(fd)
 
 
-@pytest.mark.parametrize("counted_after", [0, 1, None], ids=["at once", "late", "never"])
+@pytest.mark.parametrize("counted_after", [0, 1, None], ids=["immediately", "late", "never"])
 @pytest.mark.parametrize("moment", ["before", "meanwhile"])
-def test_an_append_loses_no_line_of_a_client_that_takes_no_lock(moment: str, counted_after: int | None) -> None:
+def test_append_preserves_unlocked_append_of_glusterfs_client(moment: str, counted_after: int | None) -> None:
     """A client of GlusterFS lets the brick append to the first block, and then adds to the size."""
 
     async def main() -> None:
@@ -295,8 +297,8 @@ def test_an_append_loses_no_line_of_a_client_that_takes_no_lock(moment: str, cou
     run(main, seed=1)
 
 
-async def test_an_append_goes_behind_a_hole_that_the_first_block_does_not_have() -> None:
-    """A client of GlusterFS that makes a file longer changes only its size."""
+async def test_append_uses_recorded_size_beyond_first_block_data() -> None:
+    """A GlusterFS client extends a file by changing only its recorded size."""
     brick = Memory("brick")
     async with volgraph.open(shard(brick)) as volume:
         await volume.write_bytes("/f", b"a")
@@ -309,7 +311,7 @@ async def test_an_append_goes_behind_a_hole_that_the_first_block_does_not_have()
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("seed", range(5))
-async def test_pieces_that_two_clients_write_at_once_are_all_there(seed: int) -> None:
+async def test_concurrent_disjoint_writes_are_all_kept(seed: int) -> None:
     """Each byte is written once, in any order, into blocks that both may have to make."""
     rng = random.Random(seed)
     async with two_clients() as clients:
@@ -332,7 +334,7 @@ async def test_pieces_that_two_clients_write_at_once_are_all_there(seed: int) ->
             client.release(fd)
 
 
-async def test_the_blocks_are_neither_listed_nor_found() -> None:
+async def test_shard_directory_and_xattrs_are_hidden_and_protected() -> None:
     async with volgraph.open(shard(Memory("brick"))) as volume:
         await volume.write_bytes("/f", bytes(3 * BLOCK))
         assert await volume.listdir("/") == ["f"]
@@ -350,7 +352,7 @@ async def test_the_blocks_are_neither_listed_nor_found() -> None:
             await volume.setxattr("/f", SIZE_KEY, bytes(32))
 
 
-async def test_a_file_that_was_made_without_blocks_stays_whole() -> None:
+async def test_preexisting_unsharded_file_stays_unsharded() -> None:
     store = MemoryStore()
     async with volgraph.open(Memory("brick", store=store)) as volume:
         await volume.write_bytes("/old", b"a" * 5 * BLOCK)
@@ -363,7 +365,7 @@ async def test_a_file_that_was_made_without_blocks_stays_whole() -> None:
         assert not await stored(brick)
 
 
-async def test_each_file_keeps_the_size_of_its_blocks() -> None:
+async def test_file_keeps_its_block_size_when_option_changes() -> None:
     store = MemoryStore()
     async with volgraph.open(shard(Memory("brick", store=store))) as volume:
         await volume.write_bytes("/f", data := os.urandom(5 * BLOCK))
@@ -376,7 +378,7 @@ async def test_each_file_keeps_the_size_of_its_blocks() -> None:
 
 
 @pytest.mark.both_loops
-async def test_the_blocks_go_with_the_last_name() -> None:
+async def test_blocks_are_removed_with_last_link() -> None:
     brick = Memory("brick")
     async with volgraph.open(shard(brick)) as volume:
         for name in ("/one", "/two"):
@@ -395,7 +397,7 @@ async def test_the_blocks_go_with_the_last_name() -> None:
 
 
 @pytest.mark.both_loops
-async def test_an_open_file_without_a_name_keeps_its_blocks() -> None:
+async def test_unlinked_open_file_keeps_blocks_until_close() -> None:
     brick = Memory("brick")
     async with volgraph.open(shard(brick)) as volume:
         await volume.write_bytes("/f", b"a" * 100)
@@ -409,7 +411,7 @@ async def test_an_open_file_without_a_name_keeps_its_blocks() -> None:
 
 
 @pytest.mark.parametrize("removed", [False, True])
-async def test_blocks_that_another_client_has_removed_are_no_holes(removed: bool) -> None:
+async def test_missing_blocks_of_unlinked_file_fail_with_estale(removed: bool) -> None:
     brick = Memory("brick")
     async with volgraph.open(shard(brick)) as volume:
         await volume.write_bytes("/f", b"a" * 3 * BLOCK)
@@ -429,8 +431,7 @@ async def test_blocks_that_another_client_has_removed_are_no_holes(removed: bool
                 assert caught.value.errno == errno.ESTALE
 
 
-def test_another_client_removes_what_a_dead_one_has_left() -> None:
-    """On simulated time."""
+def test_next_client_finishes_interrupted_block_removal() -> None:
 
     async def main() -> None:
         store = MemoryStore()
@@ -454,7 +455,7 @@ def test_another_client_removes_what_a_dead_one_has_left() -> None:
 
 
 @pytest.mark.both_loops
-async def test_a_file_of_few_blocks_far_apart_is_cut_and_searched_quickly() -> None:
+async def test_huge_sparse_file_supports_seek_truncate_and_unlink() -> None:
     brick = Memory("brick")
     async with volgraph.open(shard(brick)) as volume:
         async with await volume.open("/f", "w+") as file:
@@ -469,7 +470,7 @@ async def test_a_file_of_few_blocks_far_apart_is_cut_and_searched_quickly() -> N
         assert not await stored(brick)
 
 
-async def test_a_change_of_any_block_moves_the_time_of_the_file() -> None:
+async def test_write_to_any_block_updates_file_mtime() -> None:
     brick = Memory("brick")
     async with volgraph.open(shard(brick)) as volume:
         await volume.write_bytes("/f", bytes(BLOCK * 3))
@@ -484,7 +485,7 @@ async def test_a_change_of_any_block_moves_the_time_of_the_file() -> None:
         assert (await volume.stat("/f")).st_mtime_ns == 7
 
 
-async def test_damaged_sizes_are_eio() -> None:
+async def test_corrupt_size_xattr_fails_with_eio() -> None:
     brick = Memory("brick")
     async with volgraph.open(shard(brick)) as volume:
         await volume.write_bytes("/f", bytes(BLOCK * 3))
@@ -501,16 +502,16 @@ async def test_damaged_sizes_are_eio() -> None:
 
 @pytest.mark.skipif("xattr" not in MODES, reason="NOT RUN: GlusterFS's brick format (needs root)")
 @real_asyncio
-async def test_blocks_belong_to_root_and_serve_all_who_may_use_the_file(tmp_path: Path) -> None:
+async def test_blocks_belong_to_root_but_follow_file_permissions(tmp_path: Path) -> None:
     async with volgraph.open(shard(brick := Posix("brick", directory=tmp_path))) as volume:
-        top, person = volume.graph.top, Call(uid=1000, gid=1000)
+        top, user = volume.graph.top, Call(uid=1000, gid=1000)
         gfid = Gfid(b"g" * 16)
         fd = Fd(flags=os.O_RDWR)
         made = Call(uid=1000, gid=1000, xdata={"gfid-req": gfid})
         await volume.chmod("/", 0o777)
         await top.create(made, Loc(parent=ROOT_GFID, name=b"f"), os.O_RDWR, 0o600, 0, fd)
-        await top.writev(person, fd, b"x" * 3 * BLOCK, 0)
-        assert bytes((await top.readv(person, fd, 9 * BLOCK, 0)).data) == b"x" * 3 * BLOCK
+        await top.writev(user, fd, b"x" * 3 * BLOCK, 0)
+        assert bytes((await top.readv(user, fd, 9 * BLOCK, 0)).data) == b"x" * 3 * BLOCK
         for use in (top.readv(Call(uid=2), Fd(gfid), 5, 2 * BLOCK), top.truncate(Call(uid=2), Loc(gfid), 2 * BLOCK)):
             with pytest.raises(PermissionError):
                 await use
@@ -519,29 +520,29 @@ async def test_blocks_belong_to_root_and_serve_all_who_may_use_the_file(tmp_path
         assert {path.stat().st_uid for path in (tmp_path / ".shard").iterdir()} == {0}
 
 
-async def test_a_long_write_goes_to_the_bricks_side_by_side_and_changes_the_size_once() -> None:
-    """A round for the size after each message would take longer than the bytes."""
-    brick, heard = Memory("brick"), list[int | str]()
+async def test_large_write_batches_size_updates() -> None:
+    """A round trip for the size after each message would take longer than the data."""
+    brick, calls = Memory("brick"), list[int | str]()
 
-    class Heard(Translator):
+    class WriteRecorder(Translator):
         def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Awaitable[Written]:
-            heard.append(len(data))
+            calls.append(len(data))
             return self.child.writev(call, fd, data, offset, flags)
 
         def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
-            heard.append("size")
+            calls.append("size")
             return self.child.fxattrop(call, fd, kind, values)
 
     data = random.Random(1).randbytes(20 * MESSAGE_BYTES + 5)
-    async with volgraph.open(shard(Heard("heard", [brick]), size=3 * MESSAGE_BYTES)) as volume:
+    async with volgraph.open(shard(WriteRecorder("heard", [brick]), size=3 * MESSAGE_BYTES)) as volume:
         await volume.write_bytes("/f", data)
         assert await volume.read_bytes("/f") == data
         assert (await volume.stat("/f")).st_blocks == (20 * MESSAGE_BYTES + 4096) // 512
-    assert [place for place, each in enumerate(heard) if each == "size"] == [8, 17, 23]
-    assert sorted(each for each in heard if isinstance(each, int)) == [5] + [MESSAGE_BYTES] * 20
+    assert [place for place, each in enumerate(calls) if each == "size"] == [8, 17, 23]
+    assert sorted(each for each in calls if isinstance(each, int)) == [5] + [MESSAGE_BYTES] * 20
 
 
-async def test_a_long_write_to_a_file_that_is_not_cut() -> None:
+async def test_large_write_to_unsharded_file_reads_back() -> None:
     data = random.Random(1).randbytes(3 * MESSAGE_BYTES + 5)
     store = MemoryStore()
     async with volgraph.open(Memory("brick", store=store)) as volume:
@@ -552,7 +553,7 @@ async def test_a_long_write_to_a_file_that_is_not_cut() -> None:
         assert await volume.read_bytes("/f") == data
 
 
-def test_callers_write_so_much_at_once_as_every_way_to_the_bricks_takes() -> None:
+def test_max_write_is_minimum_over_all_children() -> None:
     blocks = shard(Memory("a"))
     assert features_of(PassThrough("cache", [blocks])).max_write == 8 * MESSAGE_BYTES
     assert features_of(Afr("mirror", [blocks, Memory("b")])).max_write == MESSAGE_BYTES
@@ -562,8 +563,8 @@ def test_callers_write_so_much_at_once_as_every_way_to_the_bricks_takes() -> Non
 # --- no block outlives its file ---------------------------------------------------------------------------------------
 
 
-class Slow(Translator):
-    """Each fop takes a second. `full`: no block but the first one takes bytes."""
+class SlowQuota(Translator):
+    """Delays each fop by a second. While `full` is set, writes fail except to the first block."""
 
     full = False
 
@@ -576,7 +577,7 @@ class Slow(Translator):
 
 def blocks_left(work) -> list[tuple[int, int]]:
     async def main() -> list[tuple[int, int]]:
-        slow = Slow("slow", [Memory("brick")])
+        slow = SlowQuota("slow", [Memory("brick")])
         async with volgraph.open(shard(slow)) as volume:
             await work(volume, slow)
             await anyio.sleep(100)
@@ -586,7 +587,7 @@ def blocks_left(work) -> list[tuple[int, int]]:
 
 
 @pytest.mark.parametrize("names", ["abc", "ab"])
-def test_the_blocks_go_with_the_last_of_several_names_that_are_removed_at_once(names: str) -> None:
+def test_concurrent_unlinks_remove_blocks_only_with_last_link(names: str) -> None:
     async def work(volume, _) -> None:
         await volume.write_bytes("/a", bytes(2 * BLOCK))
         for name in "bc":
@@ -599,7 +600,7 @@ def test_the_blocks_go_with_the_last_of_several_names_that_are_removed_at_once(n
 
 
 @pytest.mark.parametrize("seconds", range(7))
-def test_a_file_that_is_removed_after_a_cancelled_write_leaves_no_block(seconds: int) -> None:
+def test_unlink_after_cancelled_write_leaves_no_block(seconds: int) -> None:
     async def work(volume, _) -> None:
         async with volume.open("/a", "wb") as file:
             await file.write(b"x")
@@ -610,7 +611,7 @@ def test_a_file_that_is_removed_after_a_cancelled_write_leaves_no_block(seconds:
     assert blocks_left(work) == []
 
 
-def test_a_file_that_is_removed_after_a_refused_write_leaves_no_block() -> None:
+def test_unlink_after_failed_write_leaves_no_block() -> None:
     async def work(volume, slow) -> None:
         slow.full = True
         async with volume.open("/a", "wb") as file:
@@ -623,7 +624,7 @@ def test_a_file_that_is_removed_after_a_refused_write_leaves_no_block() -> None:
 
 @pytest.mark.parametrize("code", [errno.ENOTCONN, errno.EMFILE])
 @pytest.mark.parametrize("fop", ["unlink", "rename"])
-async def test_a_failed_lookup_does_not_orphan_the_blocks(fop: str, code: int) -> None:
+async def test_failed_lookup_does_not_orphan_blocks(fop: str, code: int) -> None:
     brick, loc = Memory("brick"), Loc(parent=ROOT_GFID, name=b"f")
     top = shard(brick)
 
@@ -645,7 +646,7 @@ async def test_a_failed_lookup_does_not_orphan_the_blocks(fop: str, code: int) -
         assert await volume.read_bytes("/f") == b"x" * 3 * BLOCK
 
 
-async def test_a_lost_file_is_removed_with_a_warning_about_its_blocks(caplog: pytest.LogCaptureFixture) -> None:
+async def test_lost_file_is_removed_with_warning_about_its_blocks(caplog: pytest.LogCaptureFixture) -> None:
     brick, loc = Memory("brick"), Loc(parent=ROOT_GFID, name=b"f")
     top = shard(Unify("pool", [brick], namespace=Memory("names")))
     async with volgraph.open(top) as volume:
@@ -657,7 +658,7 @@ async def test_a_lost_file_is_removed_with_a_warning_about_its_blocks(caplog: py
 
 
 @pytest.mark.parametrize("code", [errno.E2BIG, errno.EUCLEAN])
-async def test_a_file_whose_lookup_always_fails_can_be_removed(code: int) -> None:
+async def test_file_whose_lookup_always_fails_can_be_removed(code: int) -> None:
     brick = Memory("brick")
     top = shard(brick)
 

@@ -29,7 +29,7 @@ def opened(child=None, **options):
 
 
 async def tree(vol):
-    paths = [os.path.join(above, name) async for above, _, names in vol.walk("/") for name in names]
+    paths = [os.path.join(parent, name) async for parent, _, names in vol.walk("/") for name in names]
     return {path: await vol.read_bytes(path) for path in paths}
 
 
@@ -50,7 +50,7 @@ CHILDREN = {
 
 @pytest.mark.parametrize("child", CHILDREN)
 @pytest.mark.parametrize("loss", LOSSES)
-async def test_a_lost_version_is_restored_with_its_attributes(loss, child):
+async def test_lost_version_is_restored_with_its_attributes(loss, child):
     old = bytes(range(256)) * 10
     async with opened(CHILDREN[child]()) as vol:
         await vol.makedirs("/a/b")
@@ -71,7 +71,7 @@ async def test_a_lost_version_is_restored_with_its_attributes(loss, child):
         assert await kept(vol) == replaced
 
 
-async def test_appends_new_files_other_links_and_excluded_names_are_not_kept():
+async def test_appends_extra_links_and_excluded_files_are_not_trashed():
     async with opened(trash_eliminate_path="/cache, *.tmp, */build", trash_max_filesize=10) as vol:
         async with vol.open("/log", "wb") as file:
             await file.write(b"one")
@@ -90,7 +90,7 @@ async def test_appends_new_files_other_links_and_excluded_names_are_not_kept():
         assert await kept(vol) == [("/cached", b"x"), ("/my-journal/page", b"x")]
 
 
-async def test_copies_are_limited_by_size_and_interval_and_removals_are_not():
+async def test_size_and_interval_limits_apply_to_overwrites_only():
     async with opened(max_copy_size=4) as vol:
         for contents in (b"1", b"2", b"3"):
             await vol.write_bytes("/f", contents)
@@ -104,7 +104,7 @@ async def test_copies_are_limited_by_size_and_interval_and_removals_are_not():
         assert [contents for _, contents in await kept(vol)] == [b"1", b"2", b"3", b"large again"]
 
 
-async def test_a_copy_keeps_holes():
+async def test_trashed_copy_keeps_holes():
     async with opened() as vol:
         async with vol.open("/f", "wb") as file:
             await file.pwrite(b"middle", 2 << 20)
@@ -117,7 +117,7 @@ async def test_a_copy_keeps_holes():
         assert (await vol.stat(item.location)).st_blocks * 512 <= 256 << 10
 
 
-async def test_a_file_with_an_unknown_path_is_kept_under_its_gfid():
+async def test_file_with_unknown_path_is_kept_under_its_gfid():
     async with opened() as vol:
         below = Files(vol.graph.top.child)
         await below.write_bytes("/f", b"old")
@@ -128,7 +128,7 @@ async def test_a_file_with_an_unknown_path_is_kept_under_its_gfid():
 
 
 @pytest.mark.parametrize("child", CHILDREN)
-async def test_the_bricks_supply_the_path_of_a_directory_that_was_never_looked_up(child):
+async def test_unknown_parent_path_is_fetched_from_bricks(child):
     async with opened(CHILDREN[child]()) as vol:
         below = Files(vol.graph.top.child)
         await below.makedirs("/a/b")
@@ -138,7 +138,7 @@ async def test_the_bricks_supply_the_path_of_a_directory_that_was_never_looked_u
         assert await kept(vol) == [("/a/b/f", b"old")]
 
 
-async def test_a_name_may_be_a_symlink_a_directory_and_a_file_in_turn():
+async def test_trash_keeps_symlink_directory_and_file_of_same_path():
     async with opened() as vol:
         await vol.mkdir("/live")
         await vol.symlink("/live", "/x")
@@ -154,7 +154,7 @@ async def test_a_name_may_be_a_symlink_a_directory_and_a_file_in_turn():
         assert await tree(vol) == {}
 
 
-async def test_a_directory_that_was_moved_out_of_the_open_batch_receives_no_more_items():
+async def test_directory_moved_out_of_trash_receives_no_more_items():
     async with opened() as vol:
         await vol.mkdir("/d")
         await vol.write_bytes("/d/f", b"x")
@@ -166,7 +166,7 @@ async def test_a_directory_that_was_moved_out_of_the_open_batch_receives_no_more
         assert await kept(vol) == [("/d/f", b"x")]
 
 
-async def test_the_directory_is_not_listed_whatever_the_page_size_and_removals_in_it_are_final():
+async def test_trash_directory_is_hidden_and_removals_inside_are_final():
     async with opened(trash_dir=".bin") as vol:
         await vol.write_bytes("/f", b"x")
         await vol.unlink("/f")
@@ -200,7 +200,7 @@ async def test_without_hard_links_a_replaced_file_is_copied():
 
 
 @pytest.mark.parametrize("loss", LOSSES)
-async def test_a_change_is_refused_if_the_trash_fails(loss):
+async def test_change_is_refused_if_trash_fails(loss):
     async with opened(Refusing("no", [Memory("brick")], errors={"mkdir": errno.EIO})) as vol:
         await vol.write_bytes("/f", b"old")
         with pytest.raises(OSError, match="Input/output"):
@@ -209,7 +209,7 @@ async def test_a_change_is_refused_if_the_trash_fails(loss):
         assert await vol.read_bytes("/f") == b"old"
 
 
-async def test_a_file_that_cannot_be_read_can_be_overwritten(caplog):
+async def test_file_that_cannot_be_read_can_be_overwritten(caplog):
     async with opened(Refusing("no", [Memory("brick")], errors={"readv": errno.EBADMSG})) as vol:
         await vol.write_bytes("/f", b"damaged")
         await vol.write_bytes("/f", b"new")
@@ -249,7 +249,7 @@ async def test_users_see_only_their_own_items_and_gain_no_rights():
 # --- restoring and emptying -------------------------------------------------------------------------------------------
 
 
-async def test_a_removed_tree_comes_back_whole_and_leaves_the_trash_empty():
+async def test_restore_recreates_removed_tree_and_empties_trash():
     async with opened(memory_mirror()) as vol:
         await vol.makedirs("/top/d/empty")
         await vol.write_bytes(b"/top/d/\xff\n", b"odd")
@@ -268,7 +268,7 @@ async def test_a_removed_tree_comes_back_whole_and_leaves_the_trash_empty():
             await vol.restore_trash("/top")
 
 
-async def test_restoring_a_directory_leaves_present_files_and_can_go_elsewhere():
+async def test_directory_restore_keeps_existing_files_and_accepts_destination():
     async with opened() as vol:
         await vol.makedirs("/a/d")
         for path in ("/a/d/edited", "/a/d/removed"):
@@ -282,7 +282,7 @@ async def test_restoring_a_directory_leaves_present_files_and_can_go_elsewhere()
         assert await tree(vol) == {"/a/d/edited": b"new", "/a/d/removed": b"old", "/rescue/here/d/edited": b"old"}
 
 
-async def test_as_of_undoes_the_losses_since_then_and_can_be_repeated():
+async def test_point_in_time_restore_undoes_later_losses_idempotently():
     async with opened(copy_interval=0) as vol:
         for path in ("/edited", "/removed", "/removed-before"):
             await vol.write_bytes(path, b"1")
@@ -302,7 +302,7 @@ async def test_as_of_undoes_the_losses_since_then_and_can_be_repeated():
         assert [contents for _, contents in await kept(vol, "/edited")] == [b"1", b"3", b"4"]
 
 
-async def test_a_restore_keeps_what_it_replaces_despite_the_limits():
+async def test_restore_trashes_replaced_file_despite_size_limit():
     async with opened(trash_max_filesize=3) as vol:
         await vol.write_bytes("/f", b"old")
         await vol.write_bytes("/f", b"much larger")
@@ -311,7 +311,7 @@ async def test_a_restore_keeps_what_it_replaces_despite_the_limits():
         assert await kept(vol) == [("/f", b"much larger")]
 
 
-async def test_an_item_that_cannot_be_restored_stays_and_is_reported():
+async def test_item_that_cannot_be_restored_stays_and_is_reported():
     async with opened() as vol:
         await vol.mkdir("/d")
         for path in ("/d/f", "/g"):
@@ -326,7 +326,7 @@ async def test_an_item_that_cannot_be_restored_stays_and_is_reported():
         assert await kept(vol) == [("/d/f", b"x")]
 
 
-async def test_empty_selects_by_path_and_age():
+async def test_empty_trash_selects_by_path_and_age():
     async with opened() as vol:
         for path in ("/old", "/older", "/new"):
             await anyio.sleep(DAY if path == "/new" else 0)
@@ -355,7 +355,7 @@ async def test_items_expire_by_age_without_following_symlinks():
         assert await tree(vol) == {"/live/f": b"x"}
 
 
-async def test_a_dry_run_expires_nothing():
+async def test_dry_run_expires_nothing():
     graph = Graph(Trash("trash", [Memory("brick")], keep=HOUR), testing.simulated(0))
     graph.options.dry_run = True
     async with graph:
@@ -366,7 +366,7 @@ async def test_a_dry_run_expires_nothing():
         assert len(await vol.listdir("/.trashcan/0")) == 1
 
 
-async def test_a_short_lived_process_expires_old_items_when_it_adds_one():
+async def test_adding_item_triggers_expiry_of_old_items():
     async with opened() as vol:
         old = f"/.trashcan/{os.geteuid()}/2001-01-01T00.00.00.000000Z-00000000"
         await vol.makedirs(old)
@@ -378,7 +378,7 @@ async def test_a_short_lived_process_expires_old_items_when_it_adds_one():
         assert await kept(vol) == [("/f", b"")]
 
 
-async def test_the_oldest_items_expire_by_size_but_not_in_their_first_hour():
+async def test_size_limit_expires_oldest_items_after_one_hour():
     async with opened(max_size="250KB") as vol:
         for name in "abcd":
             await vol.write_bytes(name, b"x" * 100_000)
@@ -396,7 +396,7 @@ async def fill(vol):
             await file.write(b"x" * (2 << 20))
 
 
-async def test_a_restore_on_a_nearly_full_volume_does_not_expire_its_items():
+async def test_restore_on_nearly_full_volume_expires_nothing():
     brick = Memory("brick", size_limit=1 << 20)
     async with opened(brick) as vol:
         await vol.mkdir("/d")
@@ -408,7 +408,7 @@ async def test_a_restore_on_a_nearly_full_volume_does_not_expire_its_items():
         assert await tree(vol) == {"/d/f": b"x" * 900_000}
 
 
-async def test_a_full_volume_gives_up_its_trash_and_rm_frees_space():
+async def test_full_volume_purges_trash_and_unlink_frees_space():
     async with opened(Memory("brick", size_limit=1 << 20)) as vol:
         await vol.write_bytes("/old", b"x" * 500_000)
         await vol.unlink("/old")
@@ -420,7 +420,7 @@ async def test_a_full_volume_gives_up_its_trash_and_rm_frees_space():
         await vol.write_bytes("/new", b"no space for a copy")
 
 
-async def test_the_trash_gives_way_before_the_smaller_replica_misses_a_write():
+async def test_trash_is_purged_before_smaller_replica_fills():
     mirror = Afr("mirror", [Memory("large"), Memory("small", size_limit=8 << 20)], self_heal_daemon=False)
     async with opened(mirror) as vol:
         await vol.write_bytes("/old", b"x" * (5 << 20))
@@ -468,7 +468,7 @@ async def test_rm_works_if_the_trash_cannot_grow(caplog):
 
 
 @pytest.mark.parametrize("failing", ["link rename", "mkdir"])
-async def test_restore_reports_a_file_that_a_full_volume_could_not_keep(failing):
+async def test_restore_reports_file_that_full_volume_could_not_keep(failing):
     full = Refusing("full", [Memory("brick")])
     async with opened(full) as vol:
         await vol.mkdir("/d")
@@ -495,7 +495,7 @@ def linked(*options):
     ("options", "is_on"),
     [((), True), (("trash off",), False), (("brick-path /b",), False), (("brick-path /b", "trash on"), True)],
 )
-async def test_it_is_off_in_a_brick_volfile_unless_switched_on(options, is_on):
+async def test_trash_defaults_to_off_in_brick_volfile(options, is_on):
     async with linked(*options) as graph:
         vol = volgraph.Volume(graph)
         await vol.write_bytes("/f", b"x")
@@ -508,14 +508,14 @@ async def test_it_is_off_in_a_brick_volfile_unless_switched_on(options, is_on):
 
 
 @pytest.mark.parametrize("option", ["trash-dir a/b", "trash-dir ..", "keep soon", "max-size 200%", "trash maybe"])
-def test_a_bad_option_is_located(option):
+def test_invalid_option_error_has_line_number(option):
     with pytest.raises(SpecError) as caught:
         linked(option)
 
     assert [problem.position.line for problem in caught.value.problems] == [6]
 
 
-async def test_it_works_in_a_server():
+async def test_client_restores_from_trash_behind_server():
     network = SimNetwork(seed=1, delay=(0.0, 0.0))
     server = Server("server", [Trash("trash", [memory_mirror()])], listen_port=24007, auth={"trash": "*"})
     client = Client("far", remote_host="server", remote_port=24007, remote_subvolume="trash")
@@ -534,7 +534,7 @@ async def test_it_works_in_a_server():
 
 @pytest.mark.parametrize("keep", ["synced", "prefix", "subset", "torn", "sizes"])
 @pytest.mark.parametrize("loss", ["rewrite", "truncate", "overwrite"])
-async def test_a_power_loss_after_an_overwrite_keeps_the_old_version(loss, keep):
+async def test_power_loss_after_overwrite_keeps_old_version(loss, keep):
     for seed in range(4):
         brick = Memory("brick", store=MemoryStore(journal=True))
         async with opened(brick) as vol:
@@ -556,6 +556,6 @@ def trash_over(child):
     return Trash("trash", [child])
 
 
-def test_it_keeps_every_contract_but_two():
+def test_trash_passes_conformance_except_two_declared_contracts():
     assert len(Trash.changed_contracts) == 2
     testing.check_conformance(trash_over)

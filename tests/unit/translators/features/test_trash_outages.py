@@ -32,7 +32,7 @@ async def disks(directory, with_trash, without=""):
         (directory / "unplugged").rename(directory / without)
 
 
-async def until_whole(vol):
+async def until_all_active(vol):
     await until(lambda: all(member.active for member in members_of(vol.graph.node("mirror")).values()))
 
 
@@ -40,8 +40,8 @@ async def outcome(vol):
     """Heal, and return the paths in conflict and the other files. The names of conflict copies lose their dates."""
     await vol.heal(verify=True)
     conflicts, files = [], {}
-    async for above, _, names in vol.walk("/"):
-        for path in (os.path.join(above, name) for name in names):
+    async for parent, _, names in vol.walk("/"):
+        for path in (os.path.join(parent, name) for name in names):
             try:
                 files[path.split("-")[0]] = await vol.read_bytes(path)
             except ReplicasDiffer:
@@ -54,7 +54,7 @@ REMOVALS = {**LOSSES, "rmtree": lambda vol, path: vol.rmtree(os.path.dirname(pat
 
 @pytest.mark.parametrize("edit", ["none", "through the volume", "out of band"])
 @pytest.mark.parametrize("loss", ["unlink", "rename", "rmtree", "rewrite"])
-async def test_an_edit_on_an_offline_replica_fares_as_it_would_without_a_trash(tmp_path, loss, edit):
+async def test_trash_does_not_hide_edit_on_offline_replica(tmp_path, loss, edit):
     outcomes = []
     for with_trash in (False, True):
         for name in "ab":
@@ -81,7 +81,7 @@ async def test_an_edit_on_an_offline_replica_fares_as_it_would_without_a_trash(t
 
 
 @attrs.define(eq=False)
-class Unplugged(Translator):
+class DisconnectsAtFop(Translator):
     """Takes its child offline when it receives the fop `at`."""
 
     at: str = attrs.field(default="", kw_only=True)
@@ -94,25 +94,25 @@ class Unplugged(Translator):
 
 
 @pytest.mark.parametrize(("loss", "at"), [("unlink", "rename"), ("rename", "link"), ("rename", "rename")])
-async def test_so_does_an_edit_on_a_replica_that_goes_offline_during_the_removal(tmp_path, loss, at):
+async def test_edit_survives_on_replica_disconnected_during_removal(tmp_path, loss, at):
     for name in "ab":
         (tmp_path / name).mkdir()
     a, b = disk_mirror(tmp_path / "a", tmp_path / "b").children
-    cable = Unplugged("cable", [testing.Fated("link", [a])])
+    cable = DisconnectsAtFop("cable", [testing.Fated("link", [a])])
     async with volgraph.open(Trash("trash", [Afr("mirror", [b, cable], self_heal_daemon=False)])) as vol:
         await vol.write_bytes("/f", b"old")
         cable.at = at
         await LOSSES[loss](vol, "/f")
         (tmp_path / "a/f").write_bytes(b"edited on a")
         cable.child.come_up()
-        await until_whole(vol)
+        await until_all_active(vol)
 
         conflicts, files = await outcome(vol)
         assert conflicts or b"edited on a" in files.values()
         assert ("/f", b"old") in await kept(vol)
 
 
-async def test_the_trashes_of_replicas_that_were_used_separately_are_merged(tmp_path):
+async def test_trashes_of_replicas_that_were_used_separately_are_merged(tmp_path):
     for name in "ab":
         (tmp_path / name).mkdir()
     async with disks(tmp_path, True) as vol:
@@ -129,7 +129,7 @@ async def test_the_trashes_of_replicas_that_were_used_separately_are_merged(tmp_
         assert [contents for _, contents in await kept(vol)] == [b"a", b"both", b"b", b"both", b"later"]
 
 
-async def test_a_file_in_conflict_is_not_removed(tmp_path):
+async def test_file_in_conflict_is_not_removed(tmp_path):
     for name in "ab":
         (tmp_path / name).mkdir()
     async with disks(tmp_path, True) as vol:
@@ -145,8 +145,8 @@ async def test_a_file_in_conflict_is_not_removed(tmp_path):
         assert await vol.list_trash() == []
 
 
-async def test_below_a_mirror_a_removed_file_stays_removed():
-    cable = Unplugged("cable", [testing.Fated("link", [Memory("a")])])
+async def test_trash_below_mirror_does_not_resurrect_removed_file():
+    cable = DisconnectsAtFop("cable", [testing.Fated("link", [Memory("a")])])
     async with volgraph.open(Afr("mirror", [Trash("trash", [Memory("b")]), cable])) as vol:
         for name in "fg":
             await vol.write_bytes(name, b"old")
@@ -154,7 +154,7 @@ async def test_below_a_mirror_a_removed_file_stays_removed():
         await vol.unlink("/f")
         await replace(vol, "/g")
         cable.child.come_up()
-        await until_whole(vol)
+        await until_all_active(vol)
 
         assert await outcome(vol) == ([], {"/g": b"new"})
         assert await Files(cable).listdir("/") == ["g"]

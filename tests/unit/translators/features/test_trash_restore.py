@@ -72,7 +72,7 @@ async def test_temporary_names_are_kept_unless_their_creator_cleans_them_up():
         assert [item.path for item in await vol.restore_trash("/p")] == ["/p", "/p/db-wal", "/p/uv.lock"]
 
 
-async def test_scratch_file_of_another_process_is_left_out_however_recent():
+async def test_restore_skips_scratch_file_removed_by_another_process():
     async with opened() as vol:
         git = as_user(vol, 0)
         await git.write_bytes("/p/MERGE_HEAD", b"x")
@@ -121,7 +121,7 @@ async def test_outdated_journal_is_not_restored_beside_its_database(is_removed):
         assert await vol.listdir("/p") == ["db"]
 
 
-async def test_removed_link_does_not_count_and_follows_a_rename():
+async def test_trashed_link_is_restored_after_other_link_is_renamed():
     async with opened() as vol:
         await vol.write_bytes("/download", b"film")
         await vol.link("/download", "/p/film")
@@ -133,7 +133,7 @@ async def test_removed_link_does_not_count_and_follows_a_rename():
         assert await vol.stat("/p/film") == await vol.stat("/moved")
 
 
-async def test_file_restored_through_a_link_does_not_expire_with_its_older_item():
+async def test_file_restored_through_link_outlives_its_older_trash_item():
     async with opened(keep="3h") as vol:
         await vol.write_bytes("/download", b"film")
         await vol.link("/download", "/p/film")
@@ -163,7 +163,7 @@ async def test_overwritten_version_is_not_part_of_a_removed_tree(loss, is_linked
         assert await snapshot(vol) == before
 
 
-async def test_recreated_file_is_reported_and_does_not_supersede_the_removed_one():
+async def test_recreated_file_is_reported_and_does_not_supersede_removed_one():
     async with opened() as vol:
         for name in ("db", "db-wal", "other"):
             await vol.write_bytes(f"/p/{name}", b"real")
@@ -211,7 +211,7 @@ async def test_unknown_parent_and_new_destination_are_private():
 
 @pytest.mark.parametrize("path", ["/", "/p/d", "/p/d/f"])
 @pytest.mark.parametrize("difference", ["mode", "owner", "group", "acl"])
-async def test_nothing_is_restored_into_a_directory_recreated_with_wider_access(difference, path):
+async def test_nothing_is_restored_into_directory_recreated_with_wider_access(difference, path):
     async with opened() as vol:
         await vol.mkdir("/p/d", 0o750)
         await vol.write_bytes("/p/d/f", b"secret")
@@ -351,7 +351,7 @@ async def test_edited_records_grant_no_owner_group_or_link():
         assert await vol.listdir("/p/d") == []
 
 
-async def test_seal_does_not_apply_at_another_path():
+async def test_moved_trash_record_does_not_restore_ownership():
     async with opened() as vol:
         ann = as_user(vol, ANN)
         await vol.mkdir("/p/d")
@@ -391,7 +391,7 @@ async def test_truncations_keep_the_first_and_the_last_nonempty_version():
         assert len(await vol.listdir("/.trashcan/0")) == 2
 
 
-async def test_truncation_through_the_writing_fd_is_kept_except_for_a_temporary_file():
+async def test_ftruncate_by_writer_is_trashed_except_for_temporary_files():
     async with opened() as vol:
         for path in ("/notes", "/db-journal"):
             async with vol.open(path, "wb") as file:
@@ -403,7 +403,7 @@ async def test_truncation_through_the_writing_fd_is_kept_except_for_a_temporary_
         assert await kept(vol) == [("/notes", b"x"), ("/uv.lock", b"x")]
 
 
-async def test_superseded_copy_is_not_removed_after_it_left_the_trash():
+async def test_superseded_copy_is_not_removed_after_it_left_trash():
     async with opened() as vol:
         for contents in (b"1", b"2", b"3"):
             await vol.write_bytes("/p/f", contents)
@@ -465,7 +465,7 @@ async def test_impossible_allocation_expires_nothing():
 
 
 @pytest.mark.parametrize("removed", ["1", "2", "12"])
-async def test_full_pool_gives_up_the_trash_of_one_disk(removed):
+async def test_full_pool_purges_trash_of_only_one_disk(removed):
     disks = [Memory(name, size_limit=8 * MIB) for name in "ab"]
     async with opened(Unify("pool", disks, namespace=Memory("names"))) as vol:
         for name in "12":

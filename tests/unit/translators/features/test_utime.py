@@ -1,4 +1,4 @@
-"""features/utime: changes bear this client's time, and nothing else does."""
+"""features/utime stamps changes with the client's time, and no other fops."""
 
 import os
 import stat
@@ -24,23 +24,24 @@ SENT_BY_GLUSTERFS = {
     **dict.fromkeys(("writev", "truncate", "ftruncate"), 3),
     **dict.fromkeys(("setattr", "fsetattr", "removexattr", "fremovexattr"), 1),
 }
-"""Recorded from its client."""
+"""Stamp flags recorded from a GlusterFS client."""
 MORE = {
     **dict.fromkeys(("fallocate", "discard", "zerofill", "copy_file_range"), 3),
     **dict.fromkeys(("setxattr", "fsetxattr"), 1),
     "rmdir": 24,
 }
-"""Its client stamps these otherwise, or not at all. Its bricks take these stamps, and the times then move as on a local
-file system."""
+"""A GlusterFS client stamps these differently or not at all. Its bricks accept these flags, and then update the times
+like a local file system.
+"""
 
 
-class Standing(Clock):
+class FixedClock(Clock):
     def time_ns(self) -> int:
         return NOW
 
 
-class Heard(Translator):
-    """Notes the stamp of each fop, and answers nothing."""
+class StampRecorder(Translator):
+    """Records the stamp of each fop, and returns no reply."""
 
     def __init__(self) -> None:
         super().__init__("heard", [Memory("brick")])
@@ -50,23 +51,23 @@ class Heard(Translator):
         self.stamps[fop.__name__] = (call.stamp_ns, call.stamp_flags)
 
 
-DECIDING = {"open": (ROOT_LOC, os.O_RDWR, Fd()), "setattr": (ROOT_LOC, NewAttributes(mode=0o700))}
-DECIDING["fsetattr"] = (Fd(), NewAttributes(mtime_ns=5))
-"""Arguments that matter here."""
+ARGUMENTS = {"open": (ROOT_LOC, os.O_RDWR, Fd()), "setattr": (ROOT_LOC, NewAttributes(mode=0o700))}
+ARGUMENTS["fsetattr"] = (Fd(), NewAttributes(mtime_ns=5))
+"""Arguments of the fops whose stamp depends on them."""
 
 
-async def stamps_of_all(call: Call, given: Mapping[str, tuple[Any, ...]] = DECIDING, **options: Any) -> Any:
+async def stamps_of_all(call: Call, given: Mapping[str, tuple[Any, ...]] = ARGUMENTS, **options: Any) -> Any:
     """The stamps that arrive below the node, by fop."""
-    heard = Heard()
-    async with Graph(Utime("times", [heard], **options), Seams(clock=Standing())) as graph:
+    recorder = StampRecorder()
+    async with Graph(Utime("times", [recorder], **options), Seams(clock=FixedClock())) as graph:
         for fop in FOPS:
             count = len(signature(getattr(Translator, fop)).parameters) - 2  # without self and call
             getattr(graph.top, fop)(call, *given.get(fop, (None,) * count))
-    assert set(heard.stamps) == set(FOPS)
-    return heard.stamps
+    assert set(recorder.stamps) == set(FOPS)
+    return recorder.stamps
 
 
-async def test_each_change_bears_the_time_of_this_client() -> None:
+async def test_changes_are_stamped_with_client_time() -> None:
     stamps = await stamps_of_all(Call())
 
     assert {fop: flags for fop, (_, flags) in stamps.items() if flags} == {**SENT_BY_GLUSTERFS, **MORE}
@@ -74,28 +75,28 @@ async def test_each_change_bears_the_time_of_this_client() -> None:
     assert stamps["readv"] == stamps["open"] == stamps["lookup"] == (0, 0)
 
 
-async def test_reading_counts_only_with_noatime_off() -> None:
+async def test_reads_are_stamped_when_noatime_is_off() -> None:
     stamps = await stamps_of_all(Call(), noatime=False)
 
     assert [stamps[fop][1] for fop in ("open", "opendir", "readv", "stat")] == [4, 4, 4, 0]
 
 
 @pytest.mark.parametrize("call", [Call(stamp_ns=7, stamp_flags=3), Call(pid=-6)])
-async def test_a_stamped_call_keeps_its_stamp_and_a_healer_sets_times_itself(call: Call) -> None:
+async def test_stamped_calls_and_healer_calls_are_not_restamped(call: Call) -> None:
     stamps = await stamps_of_all(call)
 
     assert set(stamps.values()) == {(call.stamp_ns, call.stamp_flags)}
 
 
-async def test_emptying_a_file_changes_its_contents() -> None:
+async def test_truncating_open_and_setattr_stamp_mtime_and_ctime() -> None:
     emptying = {"open": (ROOT_LOC, os.O_RDWR | os.O_TRUNC, Fd()), "setattr": (ROOT_LOC, NewAttributes(size=0))}
-    stamps = await stamps_of_all(Call(), {**DECIDING, **emptying})
+    stamps = await stamps_of_all(Call(), {**ARGUMENTS, **emptying})
 
     assert stamps["open"] == stamps["setattr"] == (NOW, 3)
 
 
 @pytest.mark.skipif("xattr" not in MODES, reason="NOT RUN: GlusterFS's brick format (needs root)")
-async def test_all_copies_of_a_mirror_have_the_same_times(tmp_path: Path) -> None:
+async def test_replicas_store_identical_times(tmp_path: Path) -> None:
     bricks = []
     for name in "ab":
         (tmp_path / name).mkdir()

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 KIB, MIB = 1 << 10, 1 << 20
 
 
-class Distant(Translator):
+class SlowLink(Translator):
     """Delays each read and write, by default for one second, and records the most bytes in flight."""
 
     delay = staticmethod(lambda: 1)
@@ -50,54 +50,54 @@ def buffered(child, window=MIB):
 
 
 @asynccontextmanager
-async def distant_volume():
-    distant = Distant("distant", [Memory("brick")])
-    async with volgraph.open(buffered(distant)) as vol:
-        yield vol, distant
+async def slow_volume():
+    slow_link = SlowLink("distant", [Memory("brick")])
+    async with volgraph.open(buffered(slow_link)) as vol:
+        yield vol, slow_link
 
 
 async def test_sequential_writes_share_round_trips_within_the_window():
     data = random.Random(1).randbytes(4 * MIB)
-    async with distant_volume() as (vol, distant):
+    async with slow_volume() as (vol, slow_link):
         began = anyio.current_time()
         async with vol.open("/f", "w") as file:
             for at in range(0, len(data), 4 * KIB):
                 await file.write(data[at : at + 4 * KIB])
 
         assert anyio.current_time() - began < 10
-        assert distant.peak <= MIB
+        assert slow_link.peak <= MIB
         assert await vol.read_bytes("/f") == data
 
 
 async def test_sequential_reads_share_round_trips_within_the_window():
     data = random.Random(1).randbytes(4 * MIB + 5)
-    async with distant_volume() as (vol, distant):
+    async with slow_volume() as (vol, slow_link):
         await vol.write_bytes("/f", data)
-        distant.peak, began, pieces = 0, anyio.current_time(), []
+        slow_link.peak, began, pieces = 0, anyio.current_time(), []
         async with vol.open("/f") as file:
             while piece := await file.read(64 * KIB):
                 pieces.append(piece)
 
         assert b"".join(pieces) == data
         assert anyio.current_time() - began < 15
-        assert distant.peak <= MIB + 64 * KIB
+        assert slow_link.peak <= MIB + 64 * KIB
 
 
 async def test_random_reads_prefetch_nothing():
-    async with distant_volume() as (vol, distant):
+    async with slow_volume() as (vol, slow_link):
         await vol.write_bytes("/f", bytes(4 * MIB))
         async with vol.open("/f") as file:
             for at in (3, 1, 2, 0):
                 await file.pread(KIB, at * MIB)
 
-        assert distant.bytes_read == 4 * KIB
+        assert slow_link.bytes_read == 4 * KIB
 
 
 @pytest.mark.parametrize("next_call", ["write", "fsync", "fsync of another fd", "close"])
-async def test_a_deferred_error_is_raised_by_the_next_call_and_by_close(next_call):
-    async with distant_volume() as (vol, distant):
+async def test_deferred_error_is_raised_by_next_call_and_close(next_call):
+    async with slow_volume() as (vol, slow_link):
         file = await vol.open("/f", "w")
-        distant.refuses_from = 1
+        slow_link.refuses_from = 1
         await file.write(b"a")
         assert await file.write(b"b") == 1
         await anyio.sleep(5)
@@ -114,8 +114,8 @@ async def test_a_deferred_error_is_raised_by_the_next_call_and_by_close(next_cal
         assert await vol.read_bytes("/f") == b"a"
 
 
-async def test_the_caller_may_reuse_its_buffer():
-    async with distant_volume() as (vol, _):
+async def test_caller_may_reuse_its_buffer():
+    async with slow_volume() as (vol, _):
         buffer = bytearray(1)
         async with vol.open("/f", "w") as file:
             for buffer[0] in b"abc":
@@ -126,7 +126,7 @@ async def test_the_caller_may_reuse_its_buffer():
 
 async def test_pending_writes_are_sent_before_the_volume_closes(tmp_path):
     brick = volgraph.translators.Posix("brick", directory=tmp_path, io_mode="inline")
-    async with volgraph.open(buffered(Distant("distant", [brick]))) as vol:
+    async with volgraph.open(buffered(SlowLink("distant", [brick]))) as vol:
         file = await vol.open("/f", "w")
         await file.write(b"a")
         await file.write(b"b")
@@ -134,17 +134,17 @@ async def test_pending_writes_are_sent_before_the_volume_closes(tmp_path):
     assert (tmp_path / "f").read_bytes() == b"ab"
 
 
-async def test_below_a_mirror_a_failed_write_is_blamed_and_healed():
-    distant = Distant("distant", [Memory("b")])
-    async with volgraph.open(Afr("mirror", [Memory("a"), buffered(distant)])) as vol:
-        distant.refuses_from = 1
+async def test_below_mirror_failed_write_is_blamed_and_healed():
+    slow_link = SlowLink("distant", [Memory("b")])
+    async with volgraph.open(Afr("mirror", [Memory("a"), buffered(slow_link)])) as vol:
+        slow_link.refuses_from = 1
         async with vol.open("/f", "w") as file:
             await file.write(b"a")
             await file.write(b"b")
-        distant.refuses_from = None
+        slow_link.refuses_from = None
         await vol.heal()
 
-        async with volgraph.Volume(vol.graph.subgraph(distant)).open("/f") as copy:
+        async with volgraph.Volume(vol.graph.subgraph(slow_link)).open("/f") as copy:
             assert await copy.read() == b"ab"
 
 
@@ -154,7 +154,7 @@ def encrypted(tmp_path):
     return lambda child: Cipher("cipher", [child], key_file=str(tmp_path / "key"))
 
 
-async def test_below_a_cipher_a_full_disk_leaves_the_earlier_data_readable(encrypted):
+async def test_below_cipher_full_disk_leaves_earlier_data_readable(encrypted):
     async with volgraph.open(encrypted(buffered(Memory("brick", size_limit=MIB)))) as vol:
         with pytest.raises(OSError) as caught:
             async with vol.open("/f", "w") as file:
@@ -165,16 +165,16 @@ async def test_below_a_cipher_a_full_disk_leaves_the_earlier_data_readable(encry
         assert (await vol.read_bytes("/f")).startswith(b"old")
 
 
-def test_a_deferred_error_in_a_server_reaches_the_close_of_its_client():
+def test_deferred_error_in_server_reaches_close_of_its_client():
     async def main():
-        network, distant = SimNetwork(0), Distant("distant", [Memory("brick")])
-        server = Server("server", [buffered(distant)], listen_port=1, auth={"behind": "*"})
+        network, slow_link = SimNetwork(0), SlowLink("distant", [Memory("brick")])
+        server = Server("server", [buffered(slow_link)], listen_port=1, auth={"behind": "*"})
         client = Client("client", remote_host="host", remote_port=1, remote_subvolume="behind")
         async with (
             volgraph.Graph(server, simulated(0, "host", network)),
             volgraph.open(client, seams=simulated(0, "a", network)) as vol,
         ):
-            distant.refuses_from = 1
+            slow_link.refuses_from = 1
             file = await vol.open("/f", "w")
             await file.write(b"a")
             await file.write(b"b")
@@ -186,10 +186,10 @@ def test_a_deferred_error_in_a_server_reaches_the_close_of_its_client():
 
 
 @pytest.mark.parametrize("seed", range(10))
-async def test_every_fd_sees_every_earlier_change_although_requests_overtake_each_other(seed):
+async def test_every_fd_sees_earlier_changes_despite_reordered_requests(seed):
     rng, model, position = random.Random(seed), bytearray(MIB), 0
-    async with distant_volume() as (vol, distant):
-        distant.delay = rng.random
+    async with slow_volume() as (vol, slow_link):
+        slow_link.delay = rng.random
         await vol.write_bytes("/f", model)
         async with vol.open("/f", "r+") as one, vol.open("/f", "r+") as other:
             for _ in range(60):
@@ -214,7 +214,7 @@ async def test_every_fd_sees_every_earlier_change_although_requests_overtake_eac
         assert await vol.read_bytes("/f") == model
 
 
-def test_a_change_by_another_client_discards_the_prefetched_data():
+def test_change_by_another_client_discards_prefetched_data():
     def client(name):
         return Client(name, remote_host="host", remote_port=1, remote_subvolume="brick")
 
@@ -243,7 +243,7 @@ def linked(type_name, options="", above=""):
 
 
 @pytest.mark.parametrize("type_name", ["performance/write-behind", "performance/read-ahead"])
-async def test_a_stock_volfile_behaves_as_before(type_name):
+async def test_buffering_is_inactive_in_stock_volfile(type_name):
     async with linked(type_name, "option cache-size 1MB") as graph:
         node = graph.top
 
@@ -254,7 +254,7 @@ async def test_a_stock_volfile_behaves_as_before(type_name):
 
 
 @pytest.mark.parametrize("type_name", ["performance/write-behind", "performance/read-ahead"])
-def test_a_bad_window_is_refused_with_its_position(type_name):
+def test_bad_window_is_refused_with_its_position(type_name):
     with pytest.raises(SpecError) as caught:
         linked(type_name, "option window 1")
 

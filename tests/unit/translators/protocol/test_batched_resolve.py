@@ -1,5 +1,4 @@
-"""Servers tell what stands at several paths in one message, where nothing is unusual. In virtual time, and on real
-bricks."""
+"""A server resolves several ordinary paths in one message. In virtual time, and on real bricks."""
 
 import errno
 import os
@@ -22,15 +21,15 @@ from volgraph.translators.protocol.wire.extensions import RESOLVE, encode_paths,
 from volgraph.translators.protocol.wire.rpc import Accept
 from volgraph.translators.protocol.wire.xdr import Reader, opaque
 
-MARK = "trusted.afr.b"
-ASKING = Call(xdata={MARK: 12, "trusted.afr.dirty": 12})
+PENDING_KEY = "trusted.afr.b"
+WITH_COUNTERS = Call(xdata={PENDING_KEY: 12, "trusted.afr.dirty": 12})
 
 
 # --- a volume over two servers ---------------------------------------------------------------------------------------
 
 
 @both_backends
-def test_a_path_costs_one_message_to_each_copy(backend, monkeypatch):
+def test_batched_resolve_costs_one_message_per_replica(backend, monkeypatch):
     async def main():
         async with served(testing.SimNetwork(1), "client") as [vol]:
             await with_files(vol, 4)
@@ -43,7 +42,7 @@ def test_a_path_costs_one_message_to_each_copy(backend, monkeypatch):
 
 
 @both_backends
-def test_a_rename_to_a_free_name_costs_two_messages_to_each_copy(backend, monkeypatch):
+def test_rename_to_new_name_costs_two_messages_per_replica(backend, monkeypatch):
     async def main():
         async with served(testing.SimNetwork(1), "client") as [vol]:
             await with_files(vol, 4)
@@ -56,7 +55,7 @@ def test_a_rename_to_a_free_name_costs_two_messages_to_each_copy(backend, monkey
 
 
 @pytest.mark.parametrize("is_directory", [False, True])
-def test_another_client_takes_the_new_name_of_a_rename_after_it_was_seen_free(is_directory):
+def test_rename_handles_destination_created_after_resolve(is_directory):
     async def main():
         async with served(testing.SimNetwork(1), "one", "two") as [vol, other]:
             await with_files(vol, 4)
@@ -72,18 +71,18 @@ def test_another_client_takes_the_new_name_of_a_rename_after_it_was_seen_free(is
 
 
 @both_backends
-def test_callers_at_the_same_time_share_messages_and_each_gets_its_own_answer(backend, monkeypatch):
+def test_concurrent_stats_are_batched_and_get_own_results(backend, monkeypatch):
     async def main():
         async with served(testing.SimNetwork(1), "client") as [vol]:
             await with_files(vol, 100)
             sent, sizes = record_messages(monkeypatch), {}
 
-            async def look(number):
+            async def stat_file(number):
                 sizes[number] = (await vol.stat(f"/d/e/{number}")).st_size
 
             async with anyio.create_task_group() as group:
                 for number in range(100):
-                    group.start_soon(look, number)
+                    group.start_soon(stat_file, number)
             assert sizes == {number: number for number in range(100)}
             assert (sum(sent), max(sent)) == (200, PATHS_MAX)
             assert len(sent) < 20
@@ -93,19 +92,19 @@ def test_callers_at_the_same_time_share_messages_and_each_gets_its_own_answer(ba
 
 @both_backends
 @pytest.mark.parametrize("seed", range(6))
-def test_a_caller_that_is_cancelled_leaves_no_other_one_without_its_answer(seed, backend):
+def test_cancelled_caller_does_not_affect_rest_of_batch(seed, backend):
     async def main():
         rng, sizes = random.Random(seed), {}
         async with served(testing.SimNetwork(seed), "client") as [vol]:
             await with_files(vol, 12)
 
-            async def look(number):
+            async def stat_file(number):
                 with anyio.move_on_after(rng.choice((0, 0.0001)) if number % 2 == seed % 2 else 100):
                     sizes[number] = (await vol.stat(f"/d/e/{number}")).st_size
 
             async with anyio.create_task_group() as group:
                 for number in range(12):
-                    group.start_soon(look, number)
+                    group.start_soon(stat_file, number)
             assert all(sizes[number] == number for number in range(1 - seed % 2, 12, 2))
             assert (await vol.stat("/d/e/5")).st_size == 5
 
@@ -113,9 +112,9 @@ def test_a_caller_that_is_cancelled_leaves_no_other_one_without_its_answer(seed,
 
 
 @pytest.mark.parametrize("behind", "ab")
-@pytest.mark.parametrize("change", ["written", "removed", "made", "replaced", "moved folder"])
-def test_a_copy_that_has_missed_a_change_of_another_client_is_not_read(change, behind):
-    """The reader has both copies, and believes that both are good. A write leaves the size as it was."""
+@pytest.mark.parametrize("change", ["written", "removed", "made", "replaced", "moved directory"])
+def test_replica_that_missed_other_clients_change_is_not_read(change, behind):
+    """The reader reaches both replicas, and considers both current. A write does not change the size."""
 
     async def main():
         network = testing.SimNetwork(1)
@@ -130,7 +129,7 @@ def test_a_copy_that_has_missed_a_change_of_another_client_is_not_read(change, b
             if change == "written":
                 async with writer.open("/d/x", "r+b") as file:
                     await file.write(b"new")
-            elif change == "moved folder":
+            elif change == "moved directory":
                 await writer.rename("/d", "/moved")
                 await writer.mkdir("/d")
             else:
@@ -138,7 +137,7 @@ def test_a_copy_that_has_missed_a_change_of_another_client_is_not_read(change, b
                     await writer.unlink("/d/x")
                 if change != "removed":
                     await writer.write_bytes("/d/x", b"new")
-            if change in ("removed", "moved folder"):
+            if change in ("removed", "moved directory"):
                 assert not await reader.exists("/d/x")
             else:
                 assert await reader.read_bytes("/d/x") == b"new"
@@ -146,14 +145,14 @@ def test_a_copy_that_has_missed_a_change_of_another_client_is_not_read(change, b
     testing.run(main, seed=1)
 
 
-def test_symlinks_and_paths_beyond_the_limits_are_looked_up():
+def test_symlinks_and_overlong_paths_fall_back_to_lookups():
     async def main():
         async with served(testing.SimNetwork(1), "client") as [vol]:
             deep, long = "/d" * NAMES_MAX, ("/" + "n" * 255) * (PATH_BYTES_MAX // 255)
-            for folder in (deep, long):
-                await vol.makedirs(folder)
-                await vol.write_bytes(f"{folder}/x", b"four")
-                assert (await vol.stat(f"{folder}/x")).st_size == 4
+            for directory in (deep, long):
+                await vol.makedirs(directory)
+                await vol.write_bytes(f"{directory}/x", b"four")
+                assert (await vol.stat(f"{directory}/x")).st_size == 4
             await vol.symlink(f"{deep}/x", "/link")
             assert (await vol.stat("/link")).st_size == 4
             assert (await vol.lstat("/link")).st_size == len(f"{deep}/x")
@@ -163,7 +162,7 @@ def test_symlinks_and_paths_beyond_the_limits_are_looked_up():
     testing.run(main, seed=1)
 
 
-def test_a_translator_with_a_lookup_of_its_own_sees_each_one():
+def test_overriding_lookup_disables_batched_resolve():
     class Hiding(Translator):
         async def lookup(self, call, loc):
             if loc.name == b"secret":
@@ -196,7 +195,7 @@ def test_a_translator_with_a_lookup_of_its_own_sees_each_one():
 
 @pytest.fixture(params=["memory", "xattr", "sidecar"])
 async def brick(request, tmp_path):
-    """With the folder `a/b`, and the file `f` in it."""
+    """A brick with the file `a/b/f`."""
     tmp_path.chmod(0o755)
     kind = {"metadata": "sidecar"} if request.param == "sidecar" else {}
     node = Memory("brick") if request.param == "memory" else Posix("brick", directory=str(tmp_path), **kind)
@@ -206,64 +205,64 @@ async def brick(request, tmp_path):
         yield node
 
 
-async def told(brick, call, *paths):
+async def resolved(brick, call, *paths):
     seen = await resolve(brick, call, [PathQuery(*each) for each in paths])
     return [each if each is None else "free" if each is NO_OBJECT else each.gfid for each in seen]
 
 
 @pytest.mark.anyio
 @pytest.mark.both_loops
-async def test_a_brick_answers_only_where_the_directory_stands_at_the_path(brick):
+async def test_brick_resolves_only_if_parent_gfid_matches_path(brick):
     good = (B, b"a/b/f"), (A, b"a/b"), (ROOT_GFID, b"a"), (B, b"a/b/free")
-    assert await told(brick, ASKING, *good) == [OTHER, B, A, "free"]
+    assert await resolved(brick, WITH_COUNTERS, *good) == [OTHER, B, A, "free"]
     wrong = (A, b"a/b/f"), (B, b"f"), (ROOT_GFID, b"a/b/f"), (NULL_GFID, b"a/b/f"), (OTHER, b"a/b/f/g"), (B, b"c/b/f")
-    assert await told(brick, ASKING, *wrong) == [None] * len(wrong)
+    assert await resolved(brick, WITH_COUNTERS, *wrong) == [None] * len(wrong)
 
     await brick.rename(CALL, Loc(parent=ROOT_GFID, name=b"a"), Loc(parent=ROOT_GFID, name=b"c"))
     await brick.symlink(CALL.with_xdata({"gfid-req": bytes([9] * 16)}), b"c", Loc(parent=ROOT_GFID, name=b"a"), 0)
-    assert await told(brick, ASKING, (B, b"a/b/f"), (B, b"c/b/f"), (B, b"a/b/free")) == [None, OTHER, None]
+    assert await resolved(brick, WITH_COUNTERS, (B, b"a/b/f"), (B, b"c/b/f"), (B, b"a/b/free")) == [None, OTHER, None]
 
 
 @pytest.mark.anyio
 @pytest.mark.both_loops
-async def test_a_brick_does_not_tell_an_object_that_bears_a_mark(brick):
+async def test_object_with_pending_counter_is_not_resolved(brick):
     paths = (B, b"a/b/f"), (A, b"a/b")
     for change, expected in ((1, [None, None]), (-1, [OTHER, B])):
         for gfid in (OTHER, B):
             count = change.to_bytes(4, "big", signed=True) + bytes(8)
-            await brick.xattrop(CALL, Loc(gfid), XattropKind.ADD_ARRAY, {MARK: count})
-        assert await told(brick, ASKING, *paths) == expected
-        assert await told(brick, Call(), *paths) == [OTHER, B]
+            await brick.xattrop(CALL, Loc(gfid), XattropKind.ADD_ARRAY, {PENDING_KEY: count})
+        assert await resolved(brick, WITH_COUNTERS, *paths) == expected
+        assert await resolved(brick, Call(), *paths) == [OTHER, B]
 
 
 @pytest.mark.anyio
 @pytest.mark.both_loops
-async def test_a_user_is_told_nothing_behind_a_closed_directory_or_of_the_bricks_own(tmp_path):
+async def test_resolve_hides_unsearchable_and_internal_directories(tmp_path):
     tmp_path.chmod(0o755)
     async with Graph(Posix("brick", directory=str(tmp_path))) as graph:
         brick, user = graph.top, Call(uid=4711, gid=4711)
         await make(brick, way((A, b"a"), (B, b"b"), (OTHER, b"c")))
-        assert await told(brick, user, (B, b"a/b/c"), (ROOT_GFID, b".glusterfs")) == [OTHER, None]
-        assert await told(brick, Call(), (ROOT_GFID, b".glusterfs"), (A, b".glusterfs/00")) == [None, None]
+        assert await resolved(brick, user, (B, b"a/b/c"), (ROOT_GFID, b".glusterfs")) == [OTHER, None]
+        assert await resolved(brick, Call(), (ROOT_GFID, b".glusterfs"), (A, b".glusterfs/00")) == [None, None]
         tmp_path.joinpath("a").chmod(0o700 if os.geteuid() == 0 else 0o600)
-        assert await told(brick, user, (B, b"a/b/c"), (B, b"a/b/free")) == [None, None]
+        assert await resolved(brick, user, (B, b"a/b/c"), (B, b"a/b/free")) == [None, None]
         tmp_path.joinpath("a").chmod(0o755)
 
 
 @pytest.mark.anyio
 @pytest.mark.both_loops
-async def test_a_file_that_a_person_has_replaced_on_one_disk_is_not_told(tmp_path):
+async def test_file_changed_out_of_band_is_not_resolved(tmp_path):
     for name in "ab":
         tmp_path.joinpath(name).mkdir()
     mirror = Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in "ab"], self_heal_daemon=False)
     async with volgraph.open(mirror) as vol:
-        for name in ("same", "longer", "anew", "gone"):
+        for name in ("same", "longer", "replaced", "gone"):
             await vol.write_bytes(f"/{name}", b"old")
         (tmp_path / "b/longer").write_bytes(b"edited")
         (tmp_path / "b/new").write_bytes(b"new")
-        (tmp_path / "b/new").rename(tmp_path / "b/anew")
+        (tmp_path / "b/new").rename(tmp_path / "b/replaced")
         (tmp_path / "b/gone").unlink()
-        queries = [PathQuery(ROOT_GFID, name) for name in (b"same", b"longer", b"anew", b"gone")]
+        queries = [PathQuery(ROOT_GFID, name) for name in (b"same", b"longer", b"replaced", b"gone")]
         same, *others = await resolve(mirror, Call(), queries)
         assert (same.size, others) == (3, [None] * 3)
 
@@ -296,18 +295,18 @@ def request(parents, paths):
     ],
     ids=lambda body: f"{body[12:][-12:]!r} of {len(body)}",
 )
-def test_a_message_that_cannot_be_read_is_refused(body):
+def test_malformed_resolve_request_is_refused(body):
     async def test(world):
         peer = await RawPeer(world.network).connect()
         await peer.attach()
         assert await peer.call(rpc.FOPS_PROGRAM, 400, RESOLVE, body) == (Accept.GARBAGE_ARGUMENTS, b"")
-        status, answer = await peer.call(rpc.FOPS_PROGRAM, 400, RESOLVE, request(ROOT_GFID, b"..."))
-        assert (status, read_seen(1, Reader(answer))) == (Accept.SUCCESS, [NO_OBJECT])
+        status, reply = await peer.call(rpc.FOPS_PROGRAM, 400, RESOLVE, request(ROOT_GFID, b"..."))
+        assert (status, read_seen(1, Reader(reply))) == (Accept.SUCCESS, [NO_OBJECT])
 
     in_a_world(test, "asyncio")
 
 
 @pytest.mark.parametrize("size", [0, 147, 149, 296])
-def test_a_reply_with_another_number_of_answers_is_refused(size):
+def test_resolve_reply_of_wrong_length_is_refused(size):
     with pytest.raises(ProtocolError):
         read_seen(1, Reader(bytes(size)))

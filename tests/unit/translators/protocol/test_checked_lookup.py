@@ -24,7 +24,7 @@ from volgraph.translators.protocol.wire.rpc import Accept
 
 
 @both_backends
-def test_the_server_looks_whether_the_way_still_leads_there(backend: str) -> None:
+def test_server_rejects_stale_path_hint(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (_, client):
             await make(client, way((A, b"a"), (B, b"b")))
@@ -46,7 +46,7 @@ def test_the_server_looks_whether_the_way_still_leads_there(backend: str) -> Non
     in_a_world(test, backend)
 
 
-def test_a_way_comes_through_the_wire_as_it_was() -> None:
+def test_path_hint_encoding_round_trips() -> None:
     for long in (way((A, b"a"), (B, b"b\xff")), way(*[(OTHER, b"x")] * PLACES_MAX)):
         assert decode_path_hint(encode_path_hint(long), long[-1]) == long
 
@@ -69,7 +69,7 @@ ENDS_IN_ROOT = Loc(parent=ROOT_GFID, name=b"f")
     ],
     ids=["no bytes", "short", "no name", "empty", "no slash", "dots", "NUL", "to another place", "long"],
 )
-def test_a_way_that_cannot_be_read_is_refused(raw: Any) -> None:
+def test_malformed_path_hint_is_refused(raw: Any) -> None:
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
@@ -82,7 +82,7 @@ def test_a_way_that_cannot_be_read_is_refused(raw: Any) -> None:
 
 @pytest.mark.anyio
 @pytest.mark.both_loops
-async def test_each_directory_on_the_way_checks_the_rights_of_the_caller(tmp_path: Path) -> None:
+async def test_path_lookup_checks_permission_on_every_ancestor(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
     async with Graph(Posix("brick", directory=str(tmp_path))) as graph:
         brick, user = graph.top, Call(uid=4711, gid=4711)
@@ -90,7 +90,7 @@ async def test_each_directory_on_the_way_checks_the_rights_of_the_caller(tmp_pat
         to_c = way((A, b"a"), (B, b"b"), (NULL_GFID, b"c"))
         assert (await lookup_path(brick, user, to_c)).iatt.gfid == OTHER
         tmp_path.joinpath("a").chmod(0o700)
-        with fails(errno.ESTALE):  # then the user looks up one name after the other, and is told which one is closed
+        with fails(errno.ESTALE):  # the client then falls back to per-component lookups, which report EACCES
             await lookup_path(brick, user, to_c)
         assert (await lookup_path(brick, Call(), to_c)).iatt.gfid == OTHER
 
@@ -98,10 +98,12 @@ async def test_each_directory_on_the_way_checks_the_rights_of_the_caller(tmp_pat
 # --- a mirror of two servers ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("knows_ways", [True, False], ids=["volgraph", "as GlusterFS"])
-def test_a_path_costs_one_message_to_each_copy(knows_ways: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("supports_hints", [True, False], ids=["volgraph", "as GlusterFS"])
+def test_path_hint_reduces_lookup_to_one_message_per_replica(
+    supports_hints: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("VOLGRAPH_DISABLE_FEATURES", "batched_resolve")
-    if not knows_ways:
+    if not supports_hints:
         monkeypatch.setattr(handshake, "PATH_HINTS_KEY", "another-key")
         monkeypatch.setattr(handshake.Limits, "from_options", lambda answered: handshake.Limits())
 
@@ -114,13 +116,13 @@ def test_a_path_costs_one_message_to_each_copy(knows_ways: bool, monkeypatch: py
             sent = count_messages(monkeypatch)
             assert (await vol.stat("/1/2/3/x")).st_size == 3
             assert not await vol.exists("/1/2/3/free")
-            return [*sent]  # more follow at the end of the program
+            return [*sent]  # more follow at shutdown
 
-    assert testing.run(main, seed=1).value == (["way"] * 4 if knows_ways else ["name"] * 16)
+    assert testing.run(main, seed=1).value == (["way"] * 4 if supports_hints else ["name"] * 16)
 
 
-def test_a_copy_that_has_missed_a_move_leads_nobody_to_the_old_place(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The reader has both copies, and believes that both are good."""
+def test_replica_that_missed_rename_does_not_expose_old_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reader reaches both replicas, and considers both current."""
 
     async def main() -> None:
         network = testing.SimNetwork(1)
@@ -141,8 +143,8 @@ def test_a_copy_that_has_missed_a_move_leads_nobody_to_the_old_place(monkeypatch
     testing.run(main, seed=1)
 
 
-def test_a_copy_that_is_known_to_have_missed_a_move_is_not_asked_for_the_way() -> None:
-    """Not even if the good copy fails just then: its answer alone would count."""
+def test_known_stale_replica_is_not_used_for_path_lookup() -> None:
+    """Not even if the good replica fails just then, because the stale reply would be the only one."""
 
     async def main() -> None:
         good, stale = Memory("good"), Memory("stale")
@@ -153,7 +155,7 @@ def test_a_copy_that_is_known_to_have_missed_a_move_is_not_asked_for_the_way() -
                 ((await mirror.lookup(CALL, Loc(parent=ROOT_GFID, name=b"a"))).iatt.gfid, b"a"), (NULL_GFID, b"b")
             )
             assert (await lookup_path(mirror, CALL, old)).iatt.is_dir
-            await anyio.sleep(10)  # by then the copies bear no marks
+            await anyio.sleep(10)  # until the pending counters are cleared
             stale.rise(ChildDown(stale, "away"))
             await vol.rename("/a", "/moved")
             await anyio.sleep(10)
@@ -171,8 +173,8 @@ def test_a_copy_that_is_known_to_have_missed_a_move_is_not_asked_for_the_way() -
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_path_is_found_where_another_client_has_moved_its_folder(seed: int) -> None:
-    """One client moves a folder to and fro, and another looks for a file in it. Connections of both break meanwhile."""
+def test_lookup_is_correct_across_other_clients_directory_renames(seed: int) -> None:
+    """One client renames a directory back and forth. Another looks up a file in it, while its connections break."""
     found: list[bool] = []
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""The message `chain`: several fops, carried out one after the other until one fails. In virtual time."""
+"""The `chain` message: several fops, executed in order until one fails. In virtual time."""
 
 import errno
 from collections.abc import Sequence
@@ -32,7 +32,7 @@ def lock(owner: bytes = b"one", command: EntryLockCommand = EntryLockCommand.TRY
     return "entrylk", (Call(lk_owner=owner), "domain", ROOT_LOC, b"name", command, LockType.WRITE)
 
 
-def mark(owner: bytes = b"one") -> Step:
+def pre_op(owner: bytes = b"one") -> Step:
     return "xattrop", (Call(lk_owner=owner), ROOT_LOC, XattropKind.ADD_ARRAY, {KEY: ONE})
 
 
@@ -47,16 +47,16 @@ def brick_of(world: World) -> Memory:
     return world.brick
 
 
-def test_the_steps_are_carried_out_in_order_until_one_fails(backend: str) -> None:
+def test_chain_runs_in_order_until_first_failure(backend: str) -> None:
     async def test(world: World) -> None:
         brick = brick_of(world)
         async with world.connected() as (_, client):
             assert features_of(client).compound
-            locked, marked = await client.chain([lock(), mark()])
+            locked, marked = await client.chain([lock(), pre_op()])
             assert locked.ok
             assert marked.reply.values == {KEY: ONE}
             assert brick.locks.held == 1
-            (refused,) = await client.chain([lock(b"two"), mark(b"two")])
+            (refused,) = await client.chain([lock(b"two"), pre_op(b"two")])
             assert refused.errno == errno.EAGAIN
             assert (await brick.getxattr(Call(), ROOT_LOC, KEY)).values[KEY] == ONE
             unlocked = await client.chain([lock(command=EntryLockCommand.UNLOCK)])
@@ -66,8 +66,8 @@ def test_the_steps_are_carried_out_in_order_until_one_fails(backend: str) -> Non
     in_a_world(test, backend)
 
 
-def test_a_chain_ends_with_its_client(backend: str) -> None:
-    """The brick needs a second for the lock. Meanwhile the client goes: it must leave no lock, and no mark."""
+def test_chain_is_aborted_when_client_disconnects(backend: str) -> None:
+    """The client disconnects during the slow lock step. It must leave no lock and no dirty flag."""
 
     async def test(world: World) -> None:
         brick = brick_of(world)
@@ -79,10 +79,10 @@ def test_a_chain_ends_with_its_client(backend: str) -> None:
 
         brick.__dict__["entrylk"] = slow
         async with world.connected() as (_, client):
-            locked, marked = await client.chain([lock(), mark()])
+            locked, marked = await client.chain([lock(), pre_op()])
             assert (locked.ok, marked.ok) == (True, True)
         async with world.connected("other") as (_, client):
-            client.chain([lock(), mark()])
+            client.chain([lock(), pre_op()])
             await anyio.sleep(0.5)
         await anyio.sleep(2)
         assert brick.locks.held == 0
@@ -91,7 +91,7 @@ def test_a_chain_ends_with_its_client(backend: str) -> None:
     in_a_world(test, backend)
 
 
-def test_a_chain_holds_its_fds_from_the_start(backend: str) -> None:
+def test_chain_holds_its_fds_from_start(backend: str) -> None:
     """The client releases the fd while the first step is running, and another file gets its number."""
 
     async def test(world: World) -> None:
@@ -105,7 +105,7 @@ def test_a_chain_holds_its_fds_from_the_start(backend: str) -> None:
         brick.__dict__["xattrop"] = slow
         async with world.connected() as (_, client):
             fd = await made(client)
-            running = client.chain([mark(), ("fxattrop", (Call(), fd, XattropKind.ADD_ARRAY, {KEY: ONE}))])
+            running = client.chain([pre_op(), ("fxattrop", (Call(), fd, XattropKind.ADD_ARRAY, {KEY: ONE}))])
             client.release(fd)
             other = await made(client, b"other")
             assert [step.ok for step in await running] == [True, True]
@@ -120,11 +120,11 @@ def test_a_chain_holds_its_fds_from_the_start(backend: str) -> None:
     [
         b"",
         WORD.pack(0),
-        encoded([mark()])[:-4],
-        encoded([mark()]) + bytes(4),
-        WORD.pack(2) + encoded([mark()])[4:],
-        WORD.pack(CALLS_MAX + 1) + encoded([mark()])[4:] * (CALLS_MAX + 1),
-        encoded([mark(), ("readlink", (None, ROOT_LOC, 1))]),
+        encoded([pre_op()])[:-4],
+        encoded([pre_op()]) + bytes(4),
+        WORD.pack(2) + encoded([pre_op()])[4:],
+        WORD.pack(CALLS_MAX + 1) + encoded([pre_op()])[4:] * (CALLS_MAX + 1),
+        encoded([pre_op(), ("readlink", (None, ROOT_LOC, 1))]),
         WORD.pack(1) + WORD.pack(CHAIN) + WORD.pack(4) + WORD.pack(0),
     ],
     ids=[
@@ -138,7 +138,7 @@ def test_a_chain_holds_its_fds_from_the_start(backend: str) -> None:
         "a chain in it",
     ],
 )
-def test_a_chain_that_cannot_be_read_does_nothing(backend: str, body: bytes) -> None:
+def test_malformed_chain_has_no_effect(backend: str, body: bytes) -> None:
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
@@ -148,7 +148,7 @@ def test_a_chain_that_cannot_be_read_does_nothing(backend: str, body: bytes) -> 
     in_a_world(test, backend)
 
 
-def test_a_call_with_wrong_arguments_ends_the_chain(backend: str) -> None:
+def test_call_with_wrong_arguments_ends_chain(backend: str) -> None:
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
@@ -175,7 +175,7 @@ DONE = bytes(8) + BY_FOP["entrylk"].encode_failure(0)[8:]
     ],
     ids=["empty", "none", "one too few", "one too many", "one behind a failure", "too long"],
 )
-def test_a_server_that_answers_a_chain_wrongly_loses_the_connection(backend: str, result: bytes) -> None:
+def test_malformed_chain_reply_closes_connection(backend: str, result: bytes) -> None:
     async def main() -> None:
         network = SimNetwork(1)
         attached = handshake.setvolume_reply(0, 0, {"ERROR": "Success", "child_up": 1, handshake.CHAIN_KEY: 1})

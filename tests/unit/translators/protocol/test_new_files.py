@@ -1,5 +1,4 @@
-"""A file that is made over the wire is locked and marked right behind the `create`. However that ends, neither a
-lock nor a mark stays."""
+"""A remote `create` is followed directly by the file's lock and pre-op. Neither is ever left behind."""
 
 import errno
 import os
@@ -22,24 +21,24 @@ async def create(mirror: Afr, number: int, flags: int = os.O_RDWR | os.O_CREAT) 
     return fd
 
 
-def nothing_left(bricks: list[Memory]) -> None:
+def assert_clean(bricks: list[Memory]) -> None:
     assert [brick.store.marks() for brick in bricks] == [{}, {}]
     assert [brick.locks.held for brick in bricks] == [0, 0]
     assert bricks[0].store.image() == bricks[1].store.image()
 
 
-def test_a_file_that_is_closed_unwritten() -> None:
+def test_closing_unwritten_file_clears_lock_and_dirty_flag() -> None:
     async def main() -> None:
         async with far_mirror() as (mirror, bricks):
             fd = await create(mirror, 7)
             assert fd.gfid in bricks[0].store.marks()
             await mirror.flush(CALL, fd)
-            nothing_left(bricks)
+            assert_clean(bricks)
 
     run(main, 1)
 
 
-def test_a_file_that_loses_its_name_before_it_is_written() -> None:
+def test_file_unlinked_before_write_leaves_no_lock_or_dirty_flag() -> None:
     async def main() -> None:
         async with far_mirror() as (mirror, bricks):
             fd = await create(mirror, 7)
@@ -49,13 +48,13 @@ def test_a_file_that_loses_its_name_before_it_is_written() -> None:
             await mirror.flush(CALL, fd)
             mirror.release(fd)
             await mirror.rest()
-            nothing_left(bricks)
+            assert_clean(bricks)
 
     run(main, 1)
 
 
 @pytest.mark.parametrize("flags", [os.O_RDWR | os.O_CREAT, os.O_RDWR | os.O_CREAT | os.O_EXCL])
-def test_another_file_that_stands_there_already(flags: int) -> None:
+def test_create_of_existing_file_leaves_no_lock_or_dirty_flag(flags: int) -> None:
     async def main() -> None:
         async with far_mirror() as (mirror, bricks):
             first = await create(mirror, 7)
@@ -69,20 +68,20 @@ def test_another_file_that_stands_there_already(flags: int) -> None:
                 await mirror.writev(CALL, second, b"into the first", 0)
                 assert bytes((await mirror.readv(CALL, first, 100, 0)).data) == b"into the first"
             await mirror.rest()
-            nothing_left(bricks)
+            assert_clean(bricks)
 
     run(main, 1)
 
 
 @pytest.mark.parametrize("after", [0.5, 1.2, 1.5, 2.0])
-def test_a_caller_that_is_cancelled(after: float) -> None:
-    """The file may be there or not, but on both copies."""
+def test_cancelled_create_leaves_no_lock_or_dirty_flag(after: float) -> None:
+    """The file exists on both replicas or on neither."""
 
     async def main() -> None:
         async with far_mirror() as (mirror, bricks):
             with anyio.move_on_after(after):
                 await create(mirror, 7)
             await anyio.sleep(10)
-            nothing_left(bricks)
+            assert_clean(bricks)
 
     run(main, 1)

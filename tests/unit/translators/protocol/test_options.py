@@ -62,7 +62,7 @@ end-volume
 """
 
 
-def test_a_stock_client_volume_is_taken() -> None:
+def test_stock_client_volfile_is_accepted() -> None:
     graph = link(parse(STOCK_CLIENT))
 
     client = graph.top
@@ -72,7 +72,7 @@ def test_a_stock_client_volume_is_taken() -> None:
     assert "password" not in repr(client)
 
 
-def test_a_stock_brick_is_taken() -> None:
+def test_stock_brick_volfile_is_accepted() -> None:
     server = link(parse(STOCK_BRICK)).top
 
     assert isinstance(server, Server)
@@ -82,7 +82,7 @@ def test_a_stock_brick_is_taken() -> None:
     assert list(server.auth_password) == ["9b4f3a58-30f6-47e2-8f0e-2b5a1e0a8c77"]
 
 
-def test_the_old_names_mean_the_same() -> None:
+def test_legacy_option_names_are_aliases() -> None:
     fields, problems = read_text(Client, {"remote-host": "h", "remote-subvolume": "v", "transport-timeout": "10"})
     assert (fields["ping_timeout"], problems) == (10.0, {})
     fields, problems = read_text(Server, {"auth.ip.brick.allow": "192.168.*", "bind-address": "0.0.0.0"})
@@ -90,7 +90,7 @@ def test_the_old_names_mean_the_same() -> None:
 
 
 @pytest.mark.parametrize(
-    ("option", "said"),
+    ("option", "message"),
     [
         ("transport.socket.ssl-crl-path /etc/ssl/crls", "unknown option"),
         ("transport-type rdma", "is not one of tcp"),
@@ -99,15 +99,15 @@ def test_the_old_names_mean_the_same() -> None:
         ("ping-timeuot 42", "did you mean 'ping-timeout'?"),
     ],
 )
-def test_unsupported_options_are_refused_with_the_reason(option: str, said: str) -> None:
+def test_unsupported_options_are_refused_with_the_reason(option: str, message: str) -> None:
     text = f"volume c\n type protocol/client\n option remote-host h\n option remote-subvolume v\n option {option}\n"
     with pytest.raises(SpecError) as caught:
         link(parse(text + "end-volume\n"))
 
-    assert said in str(caught.value)
+    assert message in str(caught.value)
 
 
-def test_a_permission_for_a_volume_that_is_not_there_is_a_mistake() -> None:
+def test_allow_rule_for_unknown_volume_is_error() -> None:
     spec = STOCK_BRICK.replace("auth.addr./B/brick0.allow", "auth.addr./B/brick1.allow")
     with pytest.raises(SpecError, match="no volume '/B/brick1' below this server") as caught:
         link(parse(spec))
@@ -115,7 +115,7 @@ def test_a_permission_for_a_volume_that_is_not_there_is_a_mistake() -> None:
     assert "/B/brick0, gv-posix" in str(caught.value)
 
 
-def test_options_that_must_be_given() -> None:
+def test_client_requires_remote_host_and_subvolume() -> None:
     with pytest.raises(SpecError) as caught:
         link(parse("volume c\n  type protocol/client\nend-volume\n"))
 
@@ -123,7 +123,7 @@ def test_options_that_must_be_given() -> None:
     assert "remote-subvolume" in str(caught.value)
 
 
-def test_a_client_has_no_subvolumes_and_a_server_has_some() -> None:
+def test_client_rejects_subvolumes_and_server_requires_one() -> None:
     with pytest.raises(SpecError, match="takes at least 1 subvolume, not 0"):
         link(parse("volume s\n  type protocol/server\nend-volume\n"))
     spec = "volume m\n type storage/memory\nend-volume\n"
@@ -133,7 +133,7 @@ def test_a_client_has_no_subvolumes_and_a_server_has_some() -> None:
 
 
 def test_every_option_that_glusterd_writes_for_clients_is_known() -> None:
-    """Those that say how safe a change is are followed."""
+    """Those that affect the safety of changes are also applied."""
     graph = link(load(Path(__file__).with_name("every-client-option.vol")))
 
     (mirror,) = graph.find(Afr)
@@ -144,7 +144,7 @@ def test_every_option_that_glusterd_writes_for_clients_is_known() -> None:
     assert all(client.strict_locks for client in graph.find(Client))
 
 
-def test_a_silent_server_is_given_up_after_ten_seconds_unless_the_spec_says_otherwise() -> None:
+def test_ping_timeout_defaults_to_ten_seconds() -> None:
     given = {"remote_host": "server", "remote_subvolume": "brick"}
 
     assert Client("c", **given).ping_timeout == 10
@@ -168,7 +168,7 @@ def test_a_silent_server_is_given_up_after_ten_seconds_unless_the_spec_says_othe
         ("addr.b.allow *", ""),
     ],
 )
-def test_a_server_that_lets_in_nobody_or_more_than_meant_says_so(rules: str, warning: str) -> None:
+def test_ineffective_or_too_permissive_auth_rules_cause_warning(rules: str, warning: str) -> None:
     options = "".join(f"  option auth.{rule.strip()}\n" for rule in rules.split(";") if rule)
     brick = "volume b\n  type storage/memory\nend-volume\n"
     text = f"{brick}volume s\n  type protocol/server\n{options}  subvolumes b\nend-volume\n"
@@ -176,7 +176,7 @@ def test_a_server_that_lets_in_nobody_or_more_than_meant_says_so(rules: str, war
     assert [text.removeprefix("volume s: ").startswith(warning) for text in warnings] == ([True] if warning else [])
 
 
-def test_with_strict_rules_an_address_alone_is_not_enough() -> None:
+def test_strict_auth_requires_login_despite_allowed_address() -> None:
     rules = Rules({"b": "*"}, {}, {"b": "anna"}, {"anna": "secret"}, strict=True)
     assert rules.refusal("b", "10.0.0.1:1", None, None) == "a login is required"
     assert rules.refusal("b", "10.0.0.1:1", "anna", "wrong") == "wrong password"

@@ -1,5 +1,7 @@
-"""A server of a mirror is replaced or changed while programs go on. Over real sockets, as only there programs tell the
-servers which copies they do without."""
+"""A mirror's server is replaced or reconfigured while clients run.
+
+The sockets are real, because only then do clients report to the servers which replicas they lack.
+"""
 
 import errno
 from collections.abc import AsyncIterator, Callable
@@ -28,7 +30,7 @@ class Served:
         self.tasks, self.port = tasks, 0
 
     async def start(self, **options: Any) -> None:
-        """With an empty disk."""
+        """Start the server with an empty brick."""
         self.brick, self.ends, self.has_ended = Memory("brick"), anyio.Event(), anyio.Event()
         options = options or {"auth": {"brick": "*"}}
         server = Server("server", [self.brick], bind_address="127.0.0.1", listen_port=self.port, **options)
@@ -56,23 +58,23 @@ async def servers(count: int) -> AsyncIterator[list[Served]]:
         yield found
 
 
-def program(*served: Served) -> AbstractAsyncContextManager[Volume]:
+def open_mirror(*served: Served) -> AbstractAsyncContextManager[Volume]:
     how = {"remote_host": "127.0.0.1", "remote_subvolume": "brick", "reconnect_interval": 0.05}
-    copies = [Client(name, remote_port=each.port, **how) for name, each in zip("ab", served, strict=True)]
-    return volgraph.open(Afr("mirror", copies))
+    replicas = [Client(name, remote_port=each.port, **how) for name, each in zip("ab", served, strict=True)]
+    return volgraph.open(Afr("mirror", replicas))
 
 
 async def until(holds: Callable[[], object]) -> None:
     with anyio.fail_after(30):
-        while not holds():  # noqa: ASYNC110 (several programs, and no event for all of them)
+        while not holds():  # noqa: ASYNC110 (several clients, and no event for all of them)
             await anyio.sleep(0.01)
 
 
-async def test_a_new_server_is_not_accepted_while_a_program_uses_the_old_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What that program changes would not be on record as missed by the new one, which would serve old files."""
-    async with servers(3) as (a, old, new), program(a, old) as overlooked:
+async def test_replacement_is_refused_while_client_uses_old_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That client's changes would not be journaled as missed by the new server, which would serve stale files."""
+    async with servers(3) as (a, old, new), open_mirror(a, old) as overlooked:
         await overlooked.write_bytes("/f", b"one")
-        async with program(a, new) as admin, program(a, new):
+        async with open_mirror(a, new) as admin, open_mirror(a, new):
             with monkeypatch.context() as patch, pytest.raises(OSError, match="still use the old disk of b") as caught:
                 patch.setattr(clients, "RETRY_SECONDS", 0.01)
                 await admin.heal(accept="b")
@@ -84,8 +86,8 @@ async def test_a_new_server_is_not_accepted_while_a_program_uses_the_old_one(mon
             await until(lambda: new.brick.image() == a.brick.image())
 
 
-async def test_a_file_that_is_open_uses_a_server_that_came_back_empty_and_was_filled() -> None:
-    async with servers(2) as (a, b), program(a, b) as vol, vol.open("/log", "ab") as log:
+async def test_open_file_uses_replaced_server_after_heal() -> None:
+    async with servers(2) as (a, b), open_mirror(a, b) as vol, vol.open("/log", "ab") as log:
         afr = vol.graph.top
         await log.write(b"1")
         await a.stop()
@@ -102,8 +104,8 @@ async def test_a_file_that_is_open_uses_a_server_that_came_back_empty_and_was_fi
         assert await vol.read_bytes("/log") == b"123"
 
 
-async def test_a_program_logs_that_its_servers_are_back_and_refuse_it(caplog: pytest.LogCaptureFixture) -> None:
-    async with servers(2) as both, program(*both) as vol:
+async def test_client_logs_refusal_by_restarted_server(caplog: pytest.LogCaptureFixture) -> None:
+    async with servers(2) as both, open_mirror(*both) as vol:
         vol.graph.tasks.start_daemon(log_state_changes(vol.graph, SpecWords("m.vol")))
         for each in both:
             await each.stop()

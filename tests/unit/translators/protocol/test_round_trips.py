@@ -1,4 +1,4 @@
-"""How many rounds over the network a change of a served mirror takes: the messages that its caller waits for."""
+"""The number of round trips that a caller waits for when it changes a served mirror."""
 
 import os
 
@@ -26,7 +26,7 @@ async def every_change(mirror: Afr) -> dict[str, float]:
     return found
 
 
-ONE_NAME_AFTER_THE_OTHER = {
+WITHOUT_EAGER_LOCK = {
     "create": 2,  # lock and pre-op; create, and behind it lock and pre-op of the file
     "write": 1,
     "write again": 1,
@@ -34,16 +34,14 @@ ONE_NAME_AFTER_THE_OTHER = {
     "rename": 2,  # lock and pre-op; rename
     "unlink": 2,  # lock and pre-op; unlink
 }
-IN_A_DIRECTORY_THAT_STAYS_LOCKED = ONE_NAME_AFTER_THE_OTHER | {
+WITH_EAGER_LOCK = WITHOUT_EAGER_LOCK | {
     "rename": 1,
     "unlink": 1,
 }
 
 
-@pytest.mark.parametrize(
-    ("eager", "expected"), [("off", ONE_NAME_AFTER_THE_OTHER), ("auto", IN_A_DIRECTORY_THAT_STAYS_LOCKED)]
-)
-def test_lock_and_mark_leave_together_and_are_given_back_without_a_wait(eager: str, expected: object) -> None:
+@pytest.mark.parametrize(("eager", "expected"), [("off", WITHOUT_EAGER_LOCK), ("auto", WITH_EAGER_LOCK)])
+def test_compound_calls_limit_changes_to_two_round_trips(eager: str, expected: object) -> None:
     async def main() -> dict[str, float]:
         async with far_mirror(eager_entry_lock=eager, post_op_delay=60) as (mirror, bricks):
             found = await every_change(mirror)
@@ -55,13 +53,13 @@ def test_lock_and_mark_leave_together_and_are_given_back_without_a_wait(eager: s
     assert run(main, 1).value == expected
 
 
-def test_a_server_that_takes_no_chain_gets_one_call_after_the_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As a brick of GlusterFS does."""
-    told = handshake.Limits.as_options
+def test_server_without_compound_gets_sequential_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A GlusterFS brick is such a server."""
+    as_options = handshake.Limits.as_options
     monkeypatch.setattr(
         handshake.Limits,
         "as_options",
-        lambda limits: {key: value for key, value in told(limits).items() if key != handshake.CHAIN_KEY},
+        lambda limits: {key: value for key, value in as_options(limits).items() if key != handshake.CHAIN_KEY},
     )
 
     async def main() -> dict[str, float]:
@@ -70,21 +68,21 @@ def test_a_server_that_takes_no_chain_gets_one_call_after_the_other(monkeypatch:
             assert [brick.store.marks() for brick in bricks] == [
                 {},
                 {},
-            ]  # nothing is on its way: the caller may now compute
+            ]  # nothing is in flight, so the caller may block the loop
             return found
 
     assert run(main, 1).value == {"create": 5, "write": 3, "write again": 1, "flush": 2, "rename": 7, "unlink": 5}
 
 
 @pytest.mark.parametrize("named", [True, False])
-def test_the_versions_of_what_a_rename_replaces_are_spared(named: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also if the caller does not say what it has seen there, as clients of a server do."""
-    spared: list[Gfid] = []
+def test_rename_protects_conflicting_versions_of_replaced_file(named: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds even if the caller omits the destination's gfid, as the clients of a server do."""
+    protected: list[Gfid] = []
 
-    async def spare(_: Afr, gfid: Gfid) -> None:
-        spared.append(gfid)
+    async def protect(_: Afr, gfid: Gfid) -> None:
+        protected.append(gfid)
 
-    monkeypatch.setattr(Afr, "_protect_versions", spare)
+    monkeypatch.setattr(Afr, "_protect_versions", protect)
     one, other = (Gfid(bytes([number] * 16)) for number in (7, 8))
 
     async def main() -> None:
@@ -97,4 +95,4 @@ def test_the_versions_of_what_a_rename_replaces_are_spared(named: bool, monkeypa
             assert (await mirror.lookup(CALL, Loc(parent=ROOT_GFID, name=b"g"))).iatt.gfid == one
 
     run(main, 1)
-    assert spared == [other]
+    assert protected == [other]

@@ -38,8 +38,8 @@ def client(
     network: SimNetwork, names: str, host: str = "client", self_heal_daemon: bool = False
 ) -> AbstractAsyncContextManager[Volume]:
     """A mirror of served bricks."""
-    copies = [Client(name, remote_host=f"host-{name}", remote_port=PORT, remote_subvolume=name) for name in names]
-    return volgraph.open(Afr("mirror", copies, self_heal_daemon=self_heal_daemon), seams=simulated(1, host, network))
+    replicas = [Client(name, remote_host=f"host-{name}", remote_port=PORT, remote_subvolume=name) for name in names]
+    return volgraph.open(Afr("mirror", replicas, self_heal_daemon=self_heal_daemon), seams=simulated(1, host, network))
 
 
 def test_many_files_are_healed_over_the_wire(backend: str) -> None:
@@ -66,8 +66,8 @@ def test_many_files_are_healed_over_the_wire(backend: str) -> None:
     run(main, 1, backend)
 
 
-def test_a_new_copy_is_not_accepted_while_a_program_runs_that_does_not_know_it(backend: str) -> None:
-    """What that program changes would not be on record as missed by the new copy, which would serve old files."""
+def test_new_replica_is_refused_while_client_with_old_spec_runs(backend: str) -> None:
+    """That client's changes would not be journaled as missed by the new replica, which would serve stale files."""
 
     async def main() -> None:
         network, bricks = SimNetwork(1), [Memory(name) for name in "abc"]
@@ -86,8 +86,8 @@ def test_a_new_copy_is_not_accepted_while_a_program_runs_that_does_not_know_it(b
     run(main, 1, backend)
 
 
-def test_a_copy_that_an_old_spec_leaves_out_is_not_forgotten_while_a_program_uses_it(backend: str) -> None:
-    """The copy would be kept out, with what that program has changed last."""
+def test_replica_in_use_by_another_client_cannot_be_forgotten(backend: str) -> None:
+    """The replica would be quarantined, together with that client's latest changes."""
 
     async def main() -> None:
         network, bricks = SimNetwork(1), [Memory(name) for name in "abc"]
@@ -107,7 +107,7 @@ def test_a_copy_that_an_old_spec_leaves_out_is_not_forgotten_while_a_program_use
     run(main, 1, backend)
 
 
-def test_a_new_server_is_filled_once_a_dead_one_is_forgotten(backend: str) -> None:
+def test_new_server_is_healed_after_dead_one_is_forgotten(backend: str) -> None:
     async def main() -> None:
         network, stores = SimNetwork(1), {name: MemoryStore() for name in "abc"}
         async with (
@@ -130,7 +130,7 @@ def test_a_new_server_is_filled_once_a_dead_one_is_forgotten(backend: str) -> No
     run(main, 1, backend)
 
 
-def test_all_that_comes_back_from_an_old_disk_is_listed_whoever_heals_it(backend: str) -> None:
+def test_restored_entries_are_reported_even_if_another_client_heals(backend: str) -> None:
     async def main() -> None:
         network, stores = SimNetwork(1), {"a": MemoryStore(), "b": MemoryStore()}
 
@@ -138,10 +138,10 @@ def test_all_that_comes_back_from_an_old_disk_is_listed_whoever_heals_it(backend
             return serving(network, [Memory(name, store=store) for name, store in stores.items()])
 
         async with served(), client(network, "ab") as vol:
-            for folder in ("/d", "/gone"):
-                await vol.mkdir(folder)
+            for directory in ("/d", "/gone"):
+                await vol.mkdir(directory)
                 for number in range(10):
-                    await vol.write_bytes(f"{folder}/{number}", b"old")
+                    await vol.write_bytes(f"{directory}/{number}", b"old")
         backup = deepcopy(stores["b"])
         async with served(), client(network, "ab") as vol:
             for number in range(1, 10):
@@ -154,7 +154,7 @@ def test_all_that_comes_back_from_an_old_disk_is_listed_whoever_heals_it(backend
                 await admin_of(vol.graph).accept("b")
                 await anyio.sleep(30)
                 report = await vol.heal()
-                assert not report.healed, "the other program was faster"
+                assert not report.healed, "the other client healed first"
                 await add_restored_entries(vol.graph, old, report)
             back = {f"{item.path}/{each.path.decode()}" for item in report.healed for each in item.came_back}
             assert back == {f"/d/{number}" for number in range(1, 10)} | {f"/gone/{n}" for n in range(10)} | {"//gone"}
@@ -163,7 +163,7 @@ def test_all_that_comes_back_from_an_old_disk_is_listed_whoever_heals_it(backend
     run(main, 1, backend)
 
 
-def test_a_new_copy_is_accepted_beside_programs_that_know_it(backend: str) -> None:
+def test_new_replica_is_accepted_if_running_clients_know_it(backend: str) -> None:
     async def main() -> None:
         network, bricks = SimNetwork(1), [Memory(name) for name in "abc"]
         async with serving(network, bricks):
@@ -171,7 +171,7 @@ def test_a_new_copy_is_accepted_beside_programs_that_know_it(backend: str) -> No
                 await old.write_bytes("/f", b"one")
             async with client(network, "abc", "other program") as other:
                 await other.write_bytes("/f", b"two")
-                network.cut("other program", "host-a")  # it tells the server again when it is back
+                network.cut("other program", "host-a")  # it registers again when it reconnects
                 assert await other.graph.up(10)
                 await anyio.sleep(20)
                 async with client(network, "abc") as new:
@@ -190,12 +190,12 @@ def test_a_new_copy_is_accepted_beside_programs_that_know_it(backend: str) -> No
 
 
 def with_successor(network: SimNetwork) -> AbstractAsyncContextManager[Volume]:
-    """The mirror of a and b, where b is on the server c now."""
+    """Open the mirror of a and b, with b moved to server c."""
     places = {"a": "a", "b": "c"}
-    copies = [
+    replicas = [
         Client(name, remote_host=f"host-{at}", remote_port=PORT, remote_subvolume=at) for name, at in places.items()
     ]
-    return volgraph.open(Afr("mirror", copies, self_heal_daemon=False), seams=simulated(1, "other", network))
+    return volgraph.open(Afr("mirror", replicas, self_heal_daemon=False), seams=simulated(1, "other", network))
 
 
 def reach(network: SimNetwork, names: str) -> None:
@@ -206,16 +206,14 @@ def reach(network: SimNetwork, names: str) -> None:
         network.cut("client", f"host-{name}")
 
 
-@pytest.mark.parametrize("hears", ["a", ""], ids=["it hears of the new one", "it reaches none meanwhile"])
-def test_a_program_with_the_old_spec_keeps_a_replaced_server_out_that_comes_back_first(
-    backend: str, hears: str
-) -> None:
+@pytest.mark.parametrize("reachable", ["a", ""], ids=["sees the replacement", "partitioned from all"])
+def test_client_with_old_spec_quarantines_returning_replaced_server(backend: str, reachable: str) -> None:
     async def main() -> None:
         network, bricks = SimNetwork(1), [Memory("a"), Memory("b"), Memory("c")]
         async with serving(network, bricks), client(network, "ab") as vol:
             await vol.write_bytes("/f", b"old")
             await anyio.sleep(5)
-            reach(network, hears)
+            reach(network, reachable)
             await anyio.sleep(60)
             async with with_successor(network) as other:
                 assert (await other.heal(accept="b")).clean
@@ -224,7 +222,7 @@ def test_a_program_with_the_old_spec_keeps_a_replaced_server_out_that_comes_back
 
             reach(network, "b")
             await anyio.sleep(60)
-            if hears:
+            if reachable:
                 with pytest.raises(OSError, match="b: its disk has since been replaced"):
                     await vol.read_bytes("/f")
             reach(network, "ab")

@@ -40,14 +40,14 @@ async def two_sites(network: SimNetwork) -> AsyncIterator[list[Site]]:
 
 
 def over_both(host: str, network: SimNetwork) -> AbstractAsyncContextManager[Volume]:
-    copies = [
+    replicas = [
         Client(name, remote_host=site, remote_port=PORT, remote_subvolume="mirror")
         for name, site in (("a", "here"), ("b", "there"))
     ]
-    return volgraph.open(Afr("mirror", copies), seams=simulated(1, host, network))
+    return volgraph.open(Afr("mirror", replicas), seams=simulated(1, host, network))
 
 
-def test_a_mirror_over_served_mirrors_is_written_healed_and_shared(backend: str) -> None:
+def test_mirror_of_served_mirrors_heals_after_partition(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)
         async with (
@@ -77,19 +77,19 @@ def test_a_mirror_over_served_mirrors_is_written_healed_and_shared(backend: str)
     run(main, 1, backend)
 
 
-def test_names_of_each_level_come_back_as_they_were(backend: str) -> None:
+def test_nested_xattr_keys_and_lock_domains_round_trip(backend: str) -> None:
     own = {"trusted.afr.dirty", "trusted.afr.a"}
     names = NestedKeyMap(own.__contains__, {"mirror"}.__contains__)
-    said = [
+    keys = [
         *("trusted.afr.dirty", "trusted.afr.above.dirty", "trusted.afr.above.above.dirty", "trusted.afr.a"),
         *("trusted.afr.above.other", "trusted.afr.other", "user.above.dirty", "above.mirror"),
     ]
-    values = {name: b"%d" % number for number, name in enumerate(said)}
+    values = {name: b"%d" % number for number, name in enumerate(keys)}
     call, args = Call(xdata=dict(values)), [dict(values), "trusted.afr.dirty", b"a name"]
     names.rename_request(call, args, locks=False)
     below = args[0]
     assert isinstance(below, dict)
-    assert len(below) == len(said)
+    assert len(below) == len(keys)
     assert not own & below.keys()
     assert {"trusted.afr.other", "trusted.afr.above.other", "user.above.dirty", "above.mirror"} <= below.keys()
     assert args[1:] == ["trusted.afr.above.dirty", b"a name"]
@@ -101,13 +101,13 @@ def test_names_of_each_level_come_back_as_they_were(backend: str) -> None:
     assert xattrs.values == xattrs.xdata == listing.entries[0].xdata == values
 
     domains = ["mirror", "above.mirror", "other"]
-    asked = list(domains)
-    names.rename_request(call, asked, locks=True)
-    assert asked == ["above.mirror", "above.above.mirror", "other"]
-    assert [names.client_domain(name) for name in asked] == domains
+    renamed = list(domains)
+    names.rename_request(call, renamed, locks=True)
+    assert renamed == ["above.mirror", "above.above.mirror", "other"]
+    assert [names.client_domain(name) for name in renamed] == domains
 
 
-def test_servers_with_each_others_directories_are_told_apart_from_disks(backend: str) -> None:
+def test_swapped_exports_are_reported_with_hint_about_servers(backend: str) -> None:
     async def main() -> None:
         network, bricks = SimNetwork(1), [Memory(name) for name in "abc"]
         server = Server("server", bricks, listen_port=PORT, auth=dict.fromkeys("abc", "*"))

@@ -1,4 +1,4 @@
-"""TLS: who gets in, who is cut off, and that nothing else changes."""
+"""TLS: which peers are admitted or refused, and the diagnosis of failures."""
 
 import os
 import socket
@@ -31,7 +31,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 
 def fields(options: dict[str, str]) -> dict[str, object]:
-    """As the attributes of a node made in Python."""
+    """Convert spec options to constructor arguments."""
     return {f"ssl_{key.replace('-', '_')}": value if key != "enabled" else True for key, value in options.items()}
 
 
@@ -48,14 +48,14 @@ def client(server: Server, options: dict[str, str], **more: object) -> Client:
 
 
 async def reason(client: Client) -> str:
-    """Why a client does not get in."""
+    """Return the reason why `client` cannot attach."""
     async with Graph(client) as graph:
         await graph.heard_from_top(10)
         assert client.state is State.DOWN
         return client.down_reason
 
 
-async def test_everything_works_through_tls(authority: Authority) -> None:
+async def test_concurrent_large_transfers_work_over_tls(authority: Authority) -> None:
     data = os.urandom(3 << 20)
     async with serving(authority.options("server")) as server:
         async with volgraph.open(client(server, authority.options("client"))) as volume:
@@ -68,8 +68,8 @@ async def test_everything_works_through_tls(authority: Authority) -> None:
 
 
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "TLS"])
-async def test_a_server_that_is_just_being_killed_is_no_matter_of_tls(authority: Authority, secure: bool) -> None:
-    """It takes one more connection, and closes it."""
+async def test_dying_server_is_not_diagnosed_as_tls_mismatch(authority: Authority, secure: bool) -> None:
+    """A dying server accepts one more connection, and closes it."""
     with socket.create_server(("127.0.0.1", 0)) as dying:
 
         def die() -> None:
@@ -85,7 +85,7 @@ async def test_a_server_that_is_just_being_killed_is_no_matter_of_tls(authority:
         assert [problem.code for problem in far.diagnose()] == [Code.UNREACHABLE]
 
 
-async def test_a_server_with_tls_takes_no_plain_text(authority: Authority) -> None:
+async def test_tls_server_refuses_plaintext_client(authority: Authority) -> None:
     async with serving(authority.options("server")) as server:
         plain_client = client(server, {})
         assert "closed the connection at the first call" in await reason(plain_client)
@@ -95,8 +95,8 @@ async def test_a_server_with_tls_takes_no_plain_text(authority: Authority) -> No
         with socket.create_connection(("127.0.0.1", server.port)) as plain:
             plain.sendall(b"\x80\0\0\x28" + bytes(40))
             plain.settimeout(5)
-            answer = await anyio.to_thread.run_sync(_all_of, plain)
-        assert not answer.startswith(b"\x80")
+            reply = await anyio.to_thread.run_sync(_all_of, plain)
+        assert not reply.startswith(b"\x80")
 
 
 def _all_of(plain: socket.socket) -> bytes:
@@ -109,7 +109,7 @@ def _all_of(plain: socket.socket) -> bytes:
     return received
 
 
-async def test_a_client_with_tls_sends_nothing_to_a_server_without(authority: Authority) -> None:
+async def test_tls_client_refuses_plaintext_server(authority: Authority) -> None:
     async with serving({}) as server:
         secure = client(server, authority.options("client"), username="anna", password="secret")
         assert "during the TLS handshake" in await reason(secure)
@@ -118,8 +118,8 @@ async def test_a_client_with_tls_sends_nothing_to_a_server_without(authority: Au
 
 
 @pytest.mark.parametrize("encrypted", [True, False])
-async def test_a_server_that_takes_the_connection_and_says_nothing_hangs(authority: Authority, encrypted: bool) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as stopped:  # the kernel takes the connection of a stopped process, too
+async def test_silent_server_is_diagnosed_hung_with_or_without_tls(authority: Authority, encrypted: bool) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as stopped:  # the kernel also accepts for a stopped process
         where = {"remote_host": "127.0.0.1", "remote_port": stopped.getsockname()[1], "remote_subvolume": "brick"}
         options = fields(authority.options("client")) if encrypted else {}
         far = Client("far", **where, **options, ping_timeout=0.5)
@@ -128,7 +128,7 @@ async def test_a_server_that_takes_the_connection_and_says_nothing_hangs(authori
         assert (problem.code, [remedy.host for remedy in problem.remedies]) == ("server-hung", ["127.0.0.1"])
 
 
-async def test_a_certificate_must_be_for_the_host(authority: Authority) -> None:
+async def test_server_certificate_must_match_host(authority: Authority) -> None:
     options = authority.signed("elsewhere", "DNS:elsewhere.example")
     async with serving(options) as server:
         assert "not valid for '127.0.0.1'" in await reason(client(server, authority.options("client")))
@@ -136,14 +136,14 @@ async def test_a_certificate_must_be_for_the_host(authority: Authority) -> None:
             await volume.mkdir("/d")
 
 
-async def test_strangers_get_in_on_neither_side(
+async def test_both_sides_reject_certificate_of_unknown_authority(
     authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    stranger = Authority(tmp_path, "other")
-    stranger.signed("server", HERE)
-    mixed = {**stranger.signed("client"), "ca-list": authority.options("client")["ca-list"]}
+    untrusted = Authority(tmp_path, "other")
+    untrusted.signed("server", HERE)
+    mixed = {**untrusted.signed("client"), "ca-list": authority.options("client")["ca-list"]}
     async with serving(authority.options("server")) as server:
-        assert "certificate was rejected" in await reason(client(server, stranger.options("client")))
+        assert "certificate was rejected" in await reason(client(server, untrusted.options("client")))
         refused = client(server, mixed)
         assert "TLS: " in await reason(refused)
         (problem,) = refused.diagnose()
@@ -153,7 +153,7 @@ async def test_strangers_get_in_on_neither_side(
     assert "may not attach: TLS: the peer's certificate was rejected: unable to get local issuer" in caplog.text
 
 
-async def test_the_name_in_a_certificate_can_be_asked_for(authority: Authority) -> None:
+async def test_ssl_allow_admits_only_listed_certificate_names(authority: Authority) -> None:
     authority.signed("anna")
     async with serving(authority.options("server"), auth={}, ssl_allow={"brick": "anna"}) as server:
         async with volgraph.open(client(server, authority.options("anna"))) as volume:
@@ -161,7 +161,7 @@ async def test_the_name_in_a_certificate_can_be_asked_for(authority: Authority) 
         assert "does not name the certificate of 'client'" in await reason(client(server, authority.options("client")))
 
 
-async def test_a_file_that_is_missing_is_named(authority: Authority, tmp_path: Path) -> None:
+async def test_missing_or_invalid_tls_file_is_named_in_error(authority: Authority, tmp_path: Path) -> None:
     options = {**authority.options("client"), "private-key": str(tmp_path / "none.key")}
     with pytest.raises(FileNotFoundError, match=r"none.key"):
         async with volgraph.open(Client("far", remote_host="127.0.0.1", remote_subvolume="b", **fields(options))):
@@ -172,9 +172,9 @@ async def test_a_file_that_is_missing_is_named(authority: Authority, tmp_path: P
             pass
 
 
-def test_a_password_in_the_clear_is_warned_of() -> None:
+def test_password_without_tls_causes_warning() -> None:
     far = Client("far", remote_host="nas", remote_subvolume="b", username="anna", password="secret")
     assert "unencrypted" in far.warnings()[0]
     assert not Client("far", remote_host="nas", remote_subvolume="b").warnings()
     assert not attrs.evolve(far, remote_host="127.0.0.1").warnings()
-    assert not any("password" in told for told in attrs.evolve(far, ssl_enabled=True).warnings())
+    assert not any("password" in warning for warning in attrs.evolve(far, ssl_enabled=True).warnings())

@@ -1,4 +1,4 @@
-"""What a client asks of glusterd: the spec of a volume by its name, and the ports of its bricks."""
+"""A client fetches a volume's spec and its brick ports from glusterd, and follows changes."""
 
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -51,8 +51,7 @@ LIST_CALL = bytes.fromhex("0012e5bf0000000200000021")
 
 @attrs.define(eq=False)
 class Glusterd:
-    """It knows `photos`, of which no brick runs. As the real one, it hands out nothing to a client that does not say
-    which versions it understands."""
+    """A fake glusterd. Like the real one, it returns no spec unless the client states its op-versions."""
 
     connection: Connection
     volumes: bytes
@@ -68,8 +67,8 @@ class Glusterd:
             if self.denies:
                 self.connection.send((rpc.denied(header.xid),))
                 continue
-            answer = self._answer(header, reader, bytes(record))
-            self.connection.send((rpc.reply(header.xid, len(answer)) + answer,))
+            reply = self._answer(header, reader, bytes(record))
+            self.connection.send((rpc.reply(header.xid, len(reply)) + reply,))
 
     def _answer(self, header: rpc.CallHeader, reader: Reader, record: bytes) -> bytes:
         if header.program == rpc.DUMP_PROGRAM:
@@ -87,9 +86,9 @@ class Glusterd:
             return handshake.getspec_failure(errno.ENOENT)
         return handshake.getspec_reply(self.specs[key])
 
-    def say_that_specs_changed(self) -> None:
-        news = rpc.plain_call(1, rpc.CALLBACK_PROGRAM, 1, handshake.SPEC_CHANGED, b"", rpc.AUTH_NULL)
-        self.connection.send((news,))
+    def notify_spec_change(self) -> None:
+        callback = rpc.plain_call(1, rpc.CALLBACK_PROGRAM, 1, handshake.SPEC_CHANGED, b"", rpc.AUTH_NULL)
+        self.connection.send((callback,))
 
     def drained(self) -> None:
         pass
@@ -110,7 +109,7 @@ end-volume
 """
 
 
-def beside_glusterd(
+def with_glusterd(
     test: Callable[[SimNetwork], Awaitable[None]], backend: str, volumes: bytes = THREE_VOLUMES, denies: bool = False
 ) -> None:
     async def main() -> None:
@@ -123,26 +122,24 @@ def beside_glusterd(
 
 
 @pytest.mark.parametrize(
-    ("volumes", "key", "told"),
+    ("volumes", "key", "message"),
     [
         (THREE_VOLUMES, "photoz", "its volumes are: every, opt, photos"),
         (THREE_VOLUMES, "opt/a/b", "for a path in the volume opt, write opt:/a/b"),
         (NO_VOLUME, "photoz", "it has no volumes yet"),
     ],
 )
-def test_a_volume_that_does_not_exist_is_answered_with_those_that_do(
-    backend: str, volumes: bytes, key: str, told: str
-) -> None:
+def test_unknown_volume_error_lists_existing_volumes(backend: str, volumes: bytes, key: str, message: str) -> None:
     async def test(network: SimNetwork) -> None:
         with pytest.raises(FileNotFoundError) as caught:
             async with volgraph.open(f"gluster://server/{key}", seams=Seams(network=network.at("client"))):
                 pass
-        assert [remedy.purpose for remedy in remedies_of(caught.value)] == [told]
+        assert [remedy.purpose for remedy in remedies_of(caught.value)] == [message]
 
-    beside_glusterd(test, backend, volumes)
+    with_glusterd(test, backend, volumes)
 
 
-def test_a_brick_that_does_not_run_is_named_with_the_command_that_starts_it(backend: str) -> None:
+def test_stopped_brick_error_suggests_volume_start(backend: str) -> None:
     async def test(network: SimNetwork) -> None:
         with pytest.raises(OSError, match="photos-client-0: ") as caught:
             async with volgraph.open("gluster://server/photos", seams=Seams(network=network.at("client"))):
@@ -151,13 +148,13 @@ def test_a_brick_that_does_not_run_is_named_with_the_command_that_starts_it(back
         assert "photos-client-0: server:/bricks/photos: " in str(caught.value)
         assert remedies_of(caught.value)[0].argv == ("gluster", "volume", "start", "photos", "force")
 
-    beside_glusterd(test, backend)
+    with_glusterd(test, backend)
 
 
-def test_a_glusterd_that_denies_calls_is_named_with_the_option_that_allows_them(backend: str) -> None:
+def test_denial_by_glusterd_suggests_allow_insecure(backend: str) -> None:
     async def test(network: SimNetwork) -> None:
-        said = "`option rpc-auth-allow-insecure on` to glusterd.vol"
-        with pytest.raises(PermissionError, match=said):
+        text = "`option rpc-auth-allow-insecure on` to glusterd.vol"
+        with pytest.raises(PermissionError, match=text):
             async with volgraph.open("gluster://server/photos", seams=Seams(network=network.at("client"))):
                 pass
         client = Client("far", remote_host="server", remote_port=24007, remote_subvolume="b")
@@ -165,12 +162,12 @@ def test_a_glusterd_that_denies_calls_is_named_with_the_option_that_allows_them(
             await graph.heard_from_top(5)
             assert client.state is State.DOWN
             assert client.down_reason.startswith("server:24007: ")
-            assert said in client.way_back
+            assert text in client.way_back
 
-    beside_glusterd(test, backend, denies=True)
+    with_glusterd(test, backend, denies=True)
 
 
-def test_bricks_that_deny_calls_get_one_command_that_lets_clients_in(backend: str) -> None:
+def test_denials_by_bricks_share_one_allow_insecure_hint(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)
         names = [f"photos-client-{number}" for number in range(3)]
@@ -187,24 +184,24 @@ def test_bricks_that_deny_calls_get_one_command_that_lets_clients_in(backend: st
         with pytest.raises(OSError, match="is not up") as caught:
             async with volgraph.open("gluster://server/photos", seams=Seams(network=network.at("client"))):
                 pass
-        told = str(caught.value)
+        message = str(caught.value)
         commands = [" ".join(remedy.argv) for remedy in remedies_of(caught.value) if remedy.argv]
         assert commands == ["gluster volume set photos server.allow-insecure on"]
-        assert told.count("1024") == 1, "the reason, which is about ports below 1024, is stated once"
-        assert all(f"{name} (server:/bricks/{name})" in told for name in names)
+        assert message.count("1024") == 1, "the reason, which is about ports below 1024, is stated once"
+        assert all(f"{name} (server:/bricks/{name})" in message for name in names)
 
     run(main, 1, backend)
 
 
-def test_an_afr_leaves_the_check_of_its_bricks_to_glusterd(backend: str) -> None:
-    """Otherwise it could not begin while a brick is down, and would keep out those that glusterd adds."""
+def test_fetched_spec_disables_known_children(backend: str) -> None:
+    """Otherwise afr could not start while a brick is down, and would quarantine those that glusterd adds."""
 
     async def test(network: SimNetwork) -> None:
         spec = await fetched("gluster://server/photos", 5, seams=Seams(network=network.at("client")))
         assert spec.volumes["photos-replicate-0"].option_map["known-children"] == "off"
         assert not link(spec).find(Afr)[0].known_children
 
-    beside_glusterd(test, backend)
+    with_glusterd(test, backend)
 
 
 def brick_of(number: int) -> str:
@@ -219,10 +216,10 @@ end-volume
 
 def mirror_of(*numbers: int, **options: str) -> str:
     clients = " ".join(f"photos-client-{number}" for number in numbers)
-    said = "".join(f"    option {key.replace('_', '-')} {value}\n" for key, value in options.items())
+    text = "".join(f"    option {key.replace('_', '-')} {value}\n" for key, value in options.items())
     return (
         "".join(map(brick_of, numbers))
-        + f"volume photos-replicate-0\n    type cluster/replicate\n{said}    subvolumes {clients}\nend-volume\n"
+        + f"volume photos-replicate-0\n    type cluster/replicate\n{text}    subvolumes {clients}\nend-volume\n"
     )
 
 
@@ -231,15 +228,15 @@ class Cluster:
 
     def __init__(self) -> None:
         self.network, self.specs = SimNetwork(1), {b"photos": mirror_of(0, 1)}
-        self.heard: list[Glusterd] = []
+        self.connections: list[Glusterd] = []
         self.seams = Seams(network=self.network.at("client"))
         self.bricks = [Memory(f"brick{number}") for number in range(3)]
 
     @asynccontextmanager
     async def running(self, *numbers: int) -> AsyncIterator[None]:
         def accept(connection: Connection) -> Glusterd:
-            self.heard.append(Glusterd(connection, NO_VOLUME, False, self.specs))
-            return self.heard[-1]
+            self.connections.append(Glusterd(connection, NO_VOLUME, False, self.specs))
+            return self.connections[-1]
 
         await self.network.at("server").listen("*", 24007, accept)
         async with AsyncExitStack() as stack:
@@ -254,13 +251,13 @@ class Cluster:
 
     def change(self, spec: str) -> None:
         self.specs[b"photos"] = spec
-        self.heard[-1].say_that_specs_changed()
+        self.connections[-1].notify_spec_change()
 
     def opened(self) -> Opened:
         return volgraph.open("gluster://server/photos", seams=Seams(network=self.network.at("client")))
 
     async def saved(self) -> Callable[..., Opened]:
-        """Opens the spec as it is now."""
+        """Save the current spec, and return a function that opens it."""
         text = (await fetched("gluster://server/photos", 5, seams=self.seams)).to_vol()
         return lambda edit=str: volgraph.open(edit(text), seams=self.seams)
 
@@ -272,16 +269,16 @@ def on_simulated_time(test: Callable[[Cluster], Awaitable[None]], backend: str) 
     run(lambda: test(Cluster()), 1, backend)
 
 
-def test_a_brick_that_is_added_takes_part_and_files_stay_open_and_locked(backend: str) -> None:
+def test_added_brick_becomes_active_and_open_files_keep_locks(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1, 2), cluster.opened() as volume, cluster.opened() as other:
             await volume.write_bytes("/before", b"1")
             file = await volume.open("/before", "r+")
             async with file.lock(), await other.open("/before", "r+") as second:
                 await anyio.sleep(2)
-                for glusterd in cluster.heard:
+                for glusterd in cluster.connections:
                     cluster.specs[b"photos"] = mirror_of(0, 1, 2)
-                    glusterd.say_that_specs_changed()
+                    glusterd.notify_spec_change()
                 await anyio.sleep(0.01)
                 await volume.write_bytes("/after", b"1")
                 assert "after" in cluster.names(2)
@@ -313,7 +310,7 @@ def test_no_outage_is_logged_when_a_brick_is_added(backend: str, caplog: pytest.
     on_simulated_time(test, backend)
 
 
-def test_a_saved_spec_is_used_only_as_the_volume_is_now(backend: str) -> None:
+def test_saved_spec_is_refreshed_at_open(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1, 2):
             opened = await cluster.saved()
@@ -328,7 +325,7 @@ def test_a_saved_spec_is_used_only_as_the_volume_is_now(backend: str) -> None:
     on_simulated_time(test, backend)
 
 
-def test_a_saved_spec_is_not_used_without_the_new_bricks(backend: str) -> None:
+def test_saved_spec_fails_fast_if_new_bricks_are_unreachable(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1):
             opened = await cluster.saved()
@@ -342,7 +339,7 @@ def test_a_saved_spec_is_not_used_without_the_new_bricks(backend: str) -> None:
     on_simulated_time(test, backend)
 
 
-def test_if_the_server_of_a_saved_spec_is_gone_those_of_the_bricks_are_asked(backend: str) -> None:
+def test_saved_spec_falls_back_to_glusterd_on_brick_hosts(backend: str) -> None:
     def from_other_server(text: str) -> str:
         bricks, _, watch = text.rpartition("remote-host server")
         return f"{bricks}remote-host gone{watch}"
@@ -374,7 +371,7 @@ end-volume
 """
 
 
-def test_a_mirror_does_not_undo_in_silence_what_other_users_of_a_cluster_have_done(backend: str) -> None:
+def test_outer_mirror_reports_changes_by_other_cluster_clients(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1), cluster.opened() as other:
             opened = await cluster.saved()
@@ -390,7 +387,7 @@ def test_a_mirror_does_not_undo_in_silence_what_other_users_of_a_cluster_have_do
                 assert await mirror.read_bytes("/edited") == b"new"
                 mirror.graph.top.crawler.wake()
                 await anyio.sleep(60)
-                assert not await other.exists("/removed"), "no person would hear of it"
+                assert not await other.exists("/removed"), "it would be restored without any report"
 
                 report = await mirror.heal()
                 assert sorted(item.path for item in report.split_brain) == [b"/edited", b"/shortened"]
@@ -400,7 +397,7 @@ def test_a_mirror_does_not_undo_in_silence_what_other_users_of_a_cluster_have_do
     on_simulated_time(test, backend)
 
 
-def test_a_mirror_heals_a_file_that_another_user_has_made_once_it_has_written_to_it(backend: str) -> None:
+def test_outer_mirror_heals_blamed_file_created_by_other_client(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1), cluster.opened() as other:
             opened = await cluster.saved()
@@ -418,7 +415,7 @@ def test_a_mirror_heals_a_file_that_another_user_has_made_once_it_has_written_to
     on_simulated_time(test, backend)
 
 
-def test_programs_have_the_same_volume_though_one_has_followed_a_change_of_the_cluster(backend: str) -> None:
+def test_volume_identity_is_unchanged_by_added_brick(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1, 2):
             text = (await fetched("gluster://server/photos", 5, seams=cluster.seams)).to_vol()
@@ -432,7 +429,7 @@ def test_programs_have_the_same_volume_though_one_has_followed_a_change_of_the_c
     on_simulated_time(test, backend)
 
 
-def test_a_mirror_of_a_cluster_tells_its_health_while_a_part_of_the_cluster_is_away(backend: str) -> None:
+def test_outer_mirror_health_names_offline_cluster_brick(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         cluster.specs[b"photos"] = mirror_of(0, 1).replace("cluster/replicate", "cluster/distribute")
         async with cluster.running(0), AsyncExitStack() as second:
@@ -448,7 +445,7 @@ def test_a_mirror_of_a_cluster_tells_its_health_while_a_part_of_the_cluster_is_a
     on_simulated_time(test, backend)
 
 
-def test_a_mirror_lists_what_the_rest_of_a_cluster_has_while_a_part_is_away(backend: str) -> None:
+def test_outer_mirror_lists_reachable_files_of_partly_offline_cluster(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async def second_brick() -> None:
             async with cluster.serving(1):
@@ -472,7 +469,7 @@ def test_a_mirror_lists_what_the_rest_of_a_cluster_has_while_a_part_is_away(back
     on_simulated_time(test, backend)
 
 
-def test_a_heal_in_the_background_says_what_came_back(backend: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_background_heal_logs_restored_entries(backend: str, caplog: pytest.LogCaptureFixture) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1), cluster.opened() as other:
             opened = await cluster.saved()
@@ -489,7 +486,7 @@ def test_a_heal_in_the_background_says_what_came_back(backend: str, caplog: pyte
     on_simulated_time(test, backend)
 
 
-def test_a_volume_that_shrinks_and_grows_again_is_followed_each_time(backend: str) -> None:
+def test_client_follows_successive_brick_removals_and_additions(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1, 2), cluster.opened() as volume:
             await anyio.sleep(2)
@@ -504,8 +501,8 @@ def test_a_volume_that_shrinks_and_grows_again_is_followed_each_time(backend: st
     on_simulated_time(test, backend)
 
 
-def test_a_volume_whose_new_brick_cannot_be_used_is_not_changed(backend: str) -> None:
-    """The copies that this client knows would blame none that it does not know."""
+def test_volume_is_read_only_until_new_brick_is_reachable(backend: str) -> None:
+    """The replicas that this client knows would not blame the new one for missed changes."""
 
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1), cluster.opened() as volume:
@@ -525,7 +522,7 @@ def test_a_volume_whose_new_brick_cannot_be_used_is_not_changed(backend: str) ->
     on_simulated_time(test, backend)
 
 
-def test_a_change_that_cannot_start_here_is_tried_again(backend: str, tmp_path: Path) -> None:
+def test_failed_spec_change_is_retried(backend: str, tmp_path: Path) -> None:
     """The administrator turns TLS on before this machine has its certificates."""
 
     async def test(cluster: Cluster) -> None:
@@ -547,7 +544,7 @@ def test_a_change_that_cannot_start_here_is_tried_again(backend: str, tmp_path: 
     on_simulated_time(test, backend)
 
 
-def test_what_changes_nothing_here_is_not_followed(backend: str) -> None:
+def test_irrelevant_spec_change_does_not_rebuild_graph(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1), cluster.opened() as volume:
             await anyio.sleep(2)
@@ -563,7 +560,7 @@ def test_what_changes_nothing_here_is_not_followed(backend: str) -> None:
     on_simulated_time(test, backend)
 
 
-def test_a_changed_spec_may_not_use_what_a_fetched_one_may_not(backend: str) -> None:
+def test_changed_spec_may_not_use_local_storage(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1), cluster.opened() as volume:
             await anyio.sleep(2)
@@ -575,7 +572,7 @@ def test_a_changed_spec_may_not_use_what_a_fetched_one_may_not(backend: str) -> 
     on_simulated_time(test, backend)
 
 
-def test_a_brick_with_tls_is_found_by_the_port_map_which_has_none(backend: str, tmp_path: Path) -> None:
+def test_tls_brick_is_found_through_plaintext_portmap(backend: str, tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     authority.signed("server", "DNS:server")
     authority.signed("client")
@@ -607,27 +604,27 @@ def test_a_brick_with_tls_is_found_by_the_port_map_which_has_none(backend: str, 
     on_simulated_time(test, backend)
 
 
-def test_a_volume_that_cannot_be_changed_says_so_with_the_command_that_allows_it(backend: str) -> None:
+def test_read_only_volume_is_reported_with_gluster_command(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         cluster.bricks = [ReadOnly(f"brick{number}", [Memory("disk")], read_only=number != 2) for number in range(3)]
         cluster.specs[b"photos"] = mirror_of(0, 1)
         async with cluster.running(0, 1, 2):
             async with cluster.opened() as volume:
-                await anyio.sleep(5)  # until the first look for things to heal is over
+                await anyio.sleep(5)  # until the first heal sweep has finished
                 found = await health_of(volume.graph)
             command = "gluster volume set photos features.read-only off"
             assert [each.code for each in found.findings] == ["volume-read-only"]
             assert [each.line for each in found.commands] == [command]
 
-            cluster.specs[b"photos"] = mirror_of(0, 1, 2)  # now one of them takes changes: it is a fault of the others
+            cluster.specs[b"photos"] = mirror_of(0, 1, 2)  # one brick is writable now, so the others are faulty
             async with cluster.opened() as volume:
                 assert "volume-read-only" not in [each.code for each in (await health_of(volume.graph)).findings]
 
     on_simulated_time(test, backend)
 
 
-def test_what_glusterd_writes_without_effect_gives_no_warning(backend: str) -> None:
-    """Nobody could do anything about it. The same text in a spec of a person is worth a word."""
+def test_ignored_options_in_fetched_spec_cause_no_warning(backend: str) -> None:
+    """The user cannot change them. In the user's own spec, the same options do cause warnings."""
 
     async def test(cluster: Cluster) -> None:
         cache = "volume photos\n type performance/md-cache\n option cache-size 1\n subvolumes photos-replicate-0\n"
@@ -640,7 +637,7 @@ def test_what_glusterd_writes_without_effect_gives_no_warning(backend: str) -> N
     on_simulated_time(test, backend)
 
 
-def test_the_bricks_of_a_volume_are_known_below_a_cache(backend: str) -> None:
+def test_bricks_are_found_below_readdir_ahead(backend: str) -> None:
     """`performance.parallel-readdir` puts one between them and the distribute."""
     cache = "volume photos-readdir-ahead-0\n type performance/readdir-ahead\n subvolumes photos-client-0\nend-volume\n"
     parts = (
@@ -649,7 +646,7 @@ def test_the_bricks_of_a_volume_are_known_below_a_cache(backend: str) -> None:
     assert sorted(bricks_of(parse(brick_of(0) + brick_of(1) + cache + parts))) == ["photos-client-0", "photos-client-1"]
 
 
-def test_a_brick_that_does_not_let_a_machine_in_is_named_with_the_option_that_does(backend: str) -> None:
+def test_access_denied_by_brick_suggests_auth_allow(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)
         server = Server(
@@ -666,8 +663,8 @@ def test_a_brick_that_does_not_let_a_machine_in_is_named_with_the_option_that_do
     run(main, 1, backend)
 
 
-def test_a_brick_that_has_refused_a_machine_is_asked_again_soon_and_then_seldom(backend: str) -> None:
-    """An administrator mends `auth.allow` while the brick runs."""
+def test_refused_client_retries_with_backoff(backend: str) -> None:
+    """An administrator may fix `auth.allow` while the brick runs."""
 
     async def main() -> None:
         network = SimNetwork(1)

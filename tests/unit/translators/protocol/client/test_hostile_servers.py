@@ -1,4 +1,4 @@
-"""A client and servers that break the protocol, or know only half of it. In virtual time."""
+"""A client against servers that violate the protocol or implement only part of it. In virtual time."""
 
 import errno
 from collections.abc import Awaitable, Callable
@@ -25,12 +25,12 @@ pytestmark = both_backends
 PORTMAP = (Program("portmap", rpc.PORTMAP_PROGRAM, 1), Program("dump", rpc.DUMP_PROGRAM, 1))
 
 
-def against(lie: Answer, test: Callable[[Client, Graph], Awaitable[None]], backend: str, **options: object) -> None:
+def against(respond: Answer, test: Callable[[Client, Graph], Awaitable[None]], backend: str, **options: object) -> None:
     async def main() -> None:
         network = SimNetwork(1)
 
         def accept(connection: Connection) -> Liar:
-            return Liar(lie, connection=connection, **options)  # type: ignore[arg-type]
+            return Liar(respond, connection=connection, **options)  # type: ignore[arg-type]
 
         await network.at("server").listen("*", PORT, accept)
         client = Client("client", remote_host="server", remote_port=PORT, remote_subvolume="b", ping_timeout=10.0)
@@ -48,10 +48,10 @@ STAT = bytes(8) + codecs.NULL_DICT + good_iatt()
 
 
 @pytest.mark.parametrize(
-    "lie",
+    "respond",
     [
-        lambda self, header, reader: whole(header.xid + 77, STAT),  # the answer to a call that was not made
-        lambda self, header, reader: whole(header.xid, STAT) * 2,  # the same answer twice
+        lambda self, header, reader: whole(header.xid + 77, STAT),  # a reply to a call that was never made
+        lambda self, header, reader: whole(header.xid, STAT) * 2,  # a duplicate reply
         lambda self, header, reader: whole(header.xid, STAT + b"more"),
         lambda self, header, reader: whole(header.xid, STAT[:-1]),
         lambda self, header, reader: whole(header.xid, b""),
@@ -60,30 +60,30 @@ STAT = bytes(8) + codecs.NULL_DICT + good_iatt()
         lambda self, header, reader: b"\x80\0\0\x18" + WORD.pack(header.xid) + WORD.pack(7) + bytes(16),
     ],
 )
-def test_an_answer_that_breaks_the_protocol_ends_the_connection(backend: str, lie: Answer) -> None:
+def test_malformed_reply_closes_connection(backend: str, respond: Answer) -> None:
     async def test(client: Client, graph: Graph) -> None:
         assert await graph.up(5)
-        with suppress(OSError):  # of two answers the first counts
+        with suppress(OSError):  # the first of two replies is valid
             await client.stat(CALL, ROOT_LOC)
         await anyio.sleep(0.1)
         assert client.state is State.DOWN
         assert "protocol" in client.down_reason
         assert await graph.up(5)
 
-    against(lie, test, backend)
+    against(respond, test, backend)
 
 
-def test_a_connection_that_ends_with_the_handshake_never_counts_as_up(backend: str) -> None:
+def test_connection_lost_during_handshake_is_never_reported_up(backend: str) -> None:
     async def test(client: Client, graph: Graph) -> None:
-        told: list[Event] = []
+        events: list[Event] = []
 
-        def hearing(event: Event) -> None:
-            told.append(event)
+        def record_event(event: Event) -> None:
+            events.append(event)
             Client.rise(client, event)
 
-        client.__dict__["rise"] = hearing
+        client.__dict__["rise"] = record_event
         await anyio.sleep(10)
-        assert [type(event) for event in told] == [ChildDown]
+        assert [type(event) for event in events] == [ChildDown]
         with fails(errno.ENOTCONN):
             client.stat(CALL, ROOT_LOC)
 
@@ -91,17 +91,17 @@ def test_a_connection_that_ends_with_the_handshake_never_counts_as_up(backend: s
 
 
 @pytest.mark.parametrize("pieces", range(1, 4))
-def test_news_right_behind_the_answer_is_newer_than_the_answer(backend: str, pieces: int) -> None:
-    """A volume comes up while a client attaches to it: right behind "it is down", the server sends "it is up"."""
+def test_callback_after_handshake_reply_overrides_its_state(backend: str, pieces: int) -> None:
+    """The volume comes up during the handshake: CHILD_UP directly follows a reply that reports it down."""
 
     async def test(client: Client, graph: Graph) -> None:
         assert await graph.up(2)
 
     program, version = rpc.CALLBACK_PROGRAM, rpc.CALLBACK_VERSION
-    news = [handshake.CHILD_UP, handshake.CHILD_DOWN, handshake.CHILD_UP][-pieces:]
-    told = [rpc.plain_call(1, program, version, procedure, b"", rpc.AUTH_NULL) for procedure in news]
+    procedures = [handshake.CHILD_UP, handshake.CHILD_DOWN, handshake.CHILD_UP][-pieces:]
+    callbacks = [rpc.plain_call(1, program, version, procedure, b"", rpc.AUTH_NULL) for procedure in procedures]
     down = handshake.setvolume_reply(0, 0, {"ERROR": "Success", "child_up": 0})
-    against(lambda self, header, reader: None, test, backend, attached=down, behind_it=b"".join(told))
+    against(lambda self, header, reader: None, test, backend, attached=down, behind_it=b"".join(callbacks))
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_news_right_behind_the_answer_is_newer_than_the_answer(backend: str, pie
         (4711, errno.EPROTO),
     ],
 )
-def test_a_call_that_the_server_has_not_carried_out_fails_alone(backend: str, status: int, code: int) -> None:
+def test_rejected_rpc_fails_without_disconnecting(backend: str, status: int, code: int) -> None:
     async def test(client: Client, graph: Graph) -> None:
         assert await graph.up(5)
         with fails(code):
@@ -123,7 +123,7 @@ def test_a_call_that_the_server_has_not_carried_out_fails_alone(backend: str, st
     against(lambda self, header, reader: rpc.reply(header.xid, 0, status), test, backend)
 
 
-def test_an_invalid_errno_becomes_eio(backend: str) -> None:
+def test_invalid_errno_becomes_eio(backend: str) -> None:
     async def test(client: Client, graph: Graph) -> None:
         assert await graph.up(5)
         with fails(errno.EIO):
@@ -132,10 +132,10 @@ def test_an_invalid_errno_becomes_eio(backend: str) -> None:
     against(lambda self, header, reader: whole(header.xid, BY_FOP["stat"].encode_failure(99999)), test, backend)
 
 
-def test_an_answer_that_comes_too_late_is_dropped(backend: str) -> None:
+def test_reply_after_timeout_is_dropped(backend: str) -> None:
     overdue: list[int] = []
 
-    def lie(self: Liar, header: rpc.CallHeader, reader: Reader) -> bytes | None:
+    def respond(self: Liar, header: rpc.CallHeader, reader: Reader) -> bytes | None:
         if not overdue:
             overdue.append(header.xid)
             return None
@@ -149,11 +149,11 @@ def test_an_answer_that_comes_too_late_is_dropped(backend: str) -> None:
         assert (await client.stat(CALL, ROOT_LOC)).iatt.gfid == ROOT_GFID
         assert client.state is State.UP
 
-    against(lie, test, backend)
+    against(respond, test, backend)
 
 
-def test_a_listing_with_an_impossible_name_ends_the_connection(backend: str) -> None:
-    def lie(self: Liar, header: rpc.CallHeader, reader: Reader) -> bytes:
+def test_invalid_entry_name_in_listing_closes_connection(backend: str) -> None:
+    def respond(self: Liar, header: rpc.CallHeader, reader: Reader) -> bytes:
         entry = b"\0\0\0\1" + bytes(8) + bytes(8) + bytes(8) + opaque(b"../../etc")
         return whole(header.xid, b"\0\0\0\1" + bytes(4) + codecs.NULL_DICT + entry + bytes(4))
 
@@ -162,10 +162,10 @@ def test_a_listing_with_an_impossible_name_ends_the_connection(backend: str) -> 
         with fails(errno.ENOTCONN):
             await client.readdir(CALL, Fd(ROOT_GFID, is_dir=True), 4096, 0)
 
-    against(lie, test, backend)
+    against(respond, test, backend)
 
 
-def test_a_server_that_speaks_another_version_is_down_with_that_reason(backend: str) -> None:
+def test_unsupported_protocol_version_is_reported_as_down_reason(backend: str) -> None:
     async def test(client: Client, graph: Graph) -> None:
         await graph.heard_from_top(5)
         assert client.state is State.DOWN
@@ -176,7 +176,7 @@ def test_a_server_that_speaks_another_version_is_down_with_that_reason(backend: 
 
 
 def test_unknown_callbacks_are_ignored(backend: str) -> None:
-    def lie(self: Liar, header: rpc.CallHeader, reader: Reader) -> bytes:
+    def respond(self: Liar, header: rpc.CallHeader, reader: Reader) -> bytes:
         callbacks = b"".join(
             rpc.plain_call(1, rpc.CALLBACK_PROGRAM, 1, procedure, b"whatever", rpc.AUTH_NULL)
             for procedure in (1, 2, 3, 4, 5, 8, 9, 99)
@@ -187,10 +187,10 @@ def test_unknown_callbacks_are_ignored(backend: str) -> None:
         assert await graph.up(5)
         assert (await client.stat(CALL, ROOT_LOC)).iatt.is_dir
 
-    against(lie, test, backend)
+    against(respond, test, backend)
 
 
-def test_without_a_port_the_port_map_is_asked(backend: str) -> None:
+def test_client_without_port_queries_portmap(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)
 
@@ -214,7 +214,7 @@ def test_without_a_port_the_port_map_is_asked(backend: str) -> None:
     run(main, 1, backend)
 
 
-def test_without_a_port_a_server_that_serves_files_itself_is_used(backend: str) -> None:
+def test_client_without_port_uses_brick_on_default_port(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)
 

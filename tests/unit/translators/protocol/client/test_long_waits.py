@@ -1,4 +1,4 @@
-"""A client that waits: for a lock that another one holds, and at its end for a silent server. In virtual time."""
+"""A client's long waits: for a contended lock, and for a silent server at shutdown. In virtual time."""
 
 import anyio
 import pytest
@@ -11,7 +11,7 @@ pytestmark = both_backends
 
 
 @pytest.mark.parametrize(("seconds", "warnings"), [(2, 0), (4, 1), (200, 1)])
-def test_a_long_wait_for_a_lock_is_told_once(
+def test_long_wait_for_internal_lock_is_logged_once(
     backend: str, caplog: pytest.LogCaptureFixture, seconds: int, warnings: int
 ) -> None:
     async def test(world: World) -> None:
@@ -28,7 +28,7 @@ def test_a_long_wait_for_a_lock_is_told_once(
     assert all("locked the name 'log' on two (server:24007)" in text and "Ctrl-Z" in text for text in caplog.messages)
 
 
-def test_a_lock_of_an_application_is_waited_for_in_silence(backend: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_wait_for_application_lock_is_not_logged(backend: str, caplog: pytest.LogCaptureFixture) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (_, client):
             fd = await made(client)
@@ -41,7 +41,7 @@ def test_a_lock_of_an_application_is_waited_for_in_silence(backend: str, caplog:
     assert not caplog.messages
 
 
-def test_a_graph_that_ends_gives_up_a_silent_server_after_the_usual_time(backend: str) -> None:
+def test_shutdown_abandons_silent_server_after_ping_timeout(backend: str) -> None:
     async def ask(client: Client) -> None:
         await client.stat(CALL, ROOT_LOC)
 

@@ -1,4 +1,4 @@
-"""When a connection ends, its locks are lost. Every use of an fd through which one was taken then fails (F72)."""
+"""Locks are lost with their connection. Every later use of an fd that held one fails."""
 
 import errno
 import os
@@ -21,15 +21,15 @@ def unlocked(start: int = 0, length: int = 0) -> Flock:
     return Flock(LockType.UNLOCK, start, length)
 
 
-async def cut_and_back(world: World, graph: Graph, host: str = "client") -> None:
+async def reconnect(world: World, graph: Graph, host: str = "client") -> None:
     world.cut(host)
     await anyio.sleep(1)
     assert client_of(graph).state is State.DOWN
     assert await graph.up(10)
 
 
-async def one_waits_for_the_other(first: Graph, second: Graph) -> tuple[Fd, Fd, Awaitable[object]]:
-    """(fd of the first client, which has a lock; fd of the second one, which waits for it; its pending answer)"""
+async def contend(first: Graph, second: Graph) -> tuple[Fd, Fd, Awaitable[object]]:
+    """Return the fd of the lock holder, the fd of the waiter, and the waiter's pending reply."""
     assert await first.up(10)
     assert await second.up(10)
     one, two = client_of(first), client_of(second)
@@ -41,8 +41,8 @@ async def one_waits_for_the_other(first: Graph, second: Graph) -> tuple[Fd, Fd, 
 
 
 async def is_bad(client: Client, fd: Fd, call: Call = ONE) -> bool:
-    """Does every use of the fd fail with EBADFD?"""
-    told = set()
+    """Return whether every use of the fd fails with EBADFD."""
+    errnos = set()
     for fop in (
         lambda: client.readv(call, fd, 1, 0),
         lambda: client.writev(call, fd, b"c", 0),
@@ -53,18 +53,18 @@ async def is_bad(client: Client, fd: Fd, call: Call = ONE) -> bool:
         try:
             await fop()
         except OSError as error:
-            told.add(error.errno)
+            errnos.add(error.errno)
         else:
-            told.add(0)
-    assert told in ({0}, {errno.EBADFD})
-    return told == {errno.EBADFD}
+            errnos.add(0)
+    assert errnos in ({0}, {errno.EBADFD})
+    return errnos == {errno.EBADFD}
 
 
-def test_a_client_that_lost_its_lock_cannot_write_while_another_holds_it(backend: str) -> None:
+def test_client_cannot_write_after_losing_its_lock(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.client("one") as first, world.client("two") as second:
             one, two = client_of(first), client_of(second)
-            mine, theirs, waiting = await one_waits_for_the_other(first, second)
+            mine, theirs, waiting = await contend(first, second)
             world.cut("one")
             await waiting
             assert await first.up(10)
@@ -78,12 +78,12 @@ def test_a_client_that_lost_its_lock_cannot_write_while_another_holds_it(backend
     in_a_world(test, backend)
 
 
-def test_a_file_whose_locks_were_lost_can_be_opened_and_locked_again(backend: str) -> None:
+def test_file_with_lost_locks_can_be_reopened_and_locked(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (graph, client):
             lost = await made(client)
             await client.lk(ONE, lost, LockCommand.SET, WHOLE)
-            await cut_and_back(world, graph)
+            await reconnect(world, graph)
             assert await is_bad(client, lost)
             client.release(lost)
             assert not lost.slots
@@ -96,8 +96,8 @@ def test_a_file_whose_locks_were_lost_can_be_opened_and_locked_again(backend: st
     in_a_world(test, backend)
 
 
-def test_an_fd_through_which_nothing_is_locked_is_never_lost(backend: str) -> None:
-    """Not even if locks through it were released or refused, or if a client only asked about one."""
+def test_fd_without_locks_survives_reconnect(backend: str) -> None:
+    """This includes fds whose locks were released, refused or only queried."""
 
     async def test(world: World) -> None:
         async with world.connected() as (graph, client):
@@ -106,26 +106,26 @@ def test_an_fd_through_which_nothing_is_locked_is_never_lost(backend: str) -> No
             fds = [Fd(holder.gfid, os.O_RDWR) for _ in range(5)]
             for fd in fds:
                 await client.open(ONE, Loc(fd.gfid), os.O_RDWR, fd)
-            plain, given, flushed, refused, asked = fds
-            await client.lk(ONE, given, LockCommand.SET, Flock(LockType.READ, 20, 10))
-            await client.lk(ONE, given, LockCommand.SET, Flock(LockType.WRITE, 30, 10))
-            await client.lk(ONE, given, LockCommand.SET, unlocked(15, 30))
+            plain, released, flushed, refused, asked = fds
+            await client.lk(ONE, released, LockCommand.SET, Flock(LockType.READ, 20, 10))
+            await client.lk(ONE, released, LockCommand.SET, Flock(LockType.WRITE, 30, 10))
+            await client.lk(ONE, released, LockCommand.SET, unlocked(15, 30))
             owner = CALL.owned_by(b"three")
             await client.lk(owner, flushed, LockCommand.SET, Flock(LockType.WRITE, 60, 10))
             await client.flush(owner, flushed)
             with fails(errno.EAGAIN):
                 await client.lk(ONE, refused, LockCommand.SET, WHOLE)
             await client.lk(ONE, asked, LockCommand.GET, WHOLE)
-            await cut_and_back(world, graph)
+            await reconnect(world, graph)
 
-            assert [await is_bad(client, fd) for fd in (plain, given, flushed, refused, asked)] == [False] * 5
+            assert [await is_bad(client, fd) for fd in (plain, released, flushed, refused, asked)] == [False] * 5
             assert await is_bad(client, holder)
 
     in_a_world(test, backend)
 
 
 @pytest.mark.parametrize("left", [(0, 10), (90, 10)])
-def test_a_lock_that_was_released_in_part_is_still_a_lock(backend: str, left: tuple[int, int]) -> None:
+def test_partly_released_lock_still_invalidates_fd_on_disconnect(backend: str, left: tuple[int, int]) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (graph, client):
             fd = await made(client)
@@ -133,14 +133,14 @@ def test_a_lock_that_was_released_in_part_is_still_a_lock(backend: str, left: tu
             for start in range(0, 100, 10):
                 if start != left[0]:
                     await client.lk(ONE, fd, LockCommand.SET, unlocked(start, 10))
-            await cut_and_back(world, graph)
+            await reconnect(world, graph)
 
             assert await is_bad(client, fd)
 
     in_a_world(test, backend)
 
 
-def test_the_locks_of_one_owner_belong_to_the_fds_they_were_taken_through(backend: str) -> None:
+def test_disconnect_invalidates_only_fd_that_took_lock_last(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (graph, client):
             first = await made(client)
@@ -150,7 +150,7 @@ def test_the_locks_of_one_owner_belong_to_the_fds_they_were_taken_through(backen
             await client.lk(
                 ONE, second, LockCommand.SET, Flock(LockType.WRITE, 0, 10)
             )  # the same lock: it now belongs to this fd
-            await cut_and_back(world, graph)
+            await reconnect(world, graph)
 
             assert not await is_bad(client, first)
             assert await is_bad(client, second)
@@ -158,13 +158,13 @@ def test_the_locks_of_one_owner_belong_to_the_fds_they_were_taken_through(backen
     in_a_world(test, backend)
 
 
-def test_a_waiting_lock_request_is_not_granted_after_its_connection_was_cut(backend: str) -> None:
+def test_disconnect_cancels_waiting_lock_request(backend: str) -> None:
     """The caller gets ENOTCONN. No lock was taken through the fd, so it still works."""
 
     async def test(world: World) -> None:
         async with world.client("one") as first, world.client("two") as second:
             one, two = client_of(first), client_of(second)
-            mine, theirs, waiting = await one_waits_for_the_other(first, second)
+            mine, theirs, waiting = await contend(first, second)
             await anyio.sleep(1)
             world.cut("two")
             with fails(errno.ENOTCONN):
@@ -179,8 +179,8 @@ def test_a_waiting_lock_request_is_not_granted_after_its_connection_was_cut(back
     in_a_world(test, backend)
 
 
-def test_a_volume_that_goes_down_at_its_server_takes_the_locks_with_it(backend: str) -> None:
-    """A brick goes down like this when its disk does not answer for too long. The connection stays."""
+def test_locks_are_lost_when_served_volume_goes_down(backend: str) -> None:
+    """A brick goes down like this when its disk hangs. The connection stays up."""
 
     async def test(world: World) -> None:
         async with world.connected() as (graph, client):
@@ -204,12 +204,12 @@ def test_a_volume_that_goes_down_at_its_server_takes_the_locks_with_it(backend: 
     in_a_world(test, backend)
 
 
-def test_without_strict_locks_the_fd_is_opened_again_as_in_glusterfs(backend: str) -> None:
+def test_fd_is_reopened_without_strict_locks(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected(strict_locks=False) as (graph, client):
             fd = await made(client)
             await client.lk(ONE, fd, LockCommand.SET, WHOLE)
-            await cut_and_back(world, graph)
+            await reconnect(world, graph)
 
             assert not await is_bad(client, fd)
 

@@ -14,7 +14,7 @@ from volgraph.graph.features import features_of
 from volgraph.translators import Afr, Client, Memory, Server
 
 
-def test_a_flush_is_sent_once_the_client_has_asked_for_a_lock(monkeypatch):
+def test_flush_is_sent_only_after_lock_request(monkeypatch):
     async def test(world):
         async with world.connected() as (_, client), world.connected("other") as (_, other):
             fd = await made(client)
@@ -31,7 +31,7 @@ def test_a_flush_is_sent_once_the_client_has_asked_for_a_lock(monkeypatch):
     in_a_world(test, "asyncio")
 
 
-def test_a_flush_fails_while_the_server_is_away():
+def test_flush_fails_while_server_is_offline():
     async def test(world):
         async with world.connected() as (_, client):
             fd = await made(client)
@@ -43,7 +43,7 @@ def test_a_flush_fails_while_the_server_is_away():
     in_a_world(test, "asyncio")
 
 
-class WritesBack(Translator):
+class FailingFlush(Translator):
     async def flush(self, call, fd):
         raise OSError(errno.ENOSPC, "written back too late")
 
@@ -53,7 +53,7 @@ class SeesAll(Translator):
         return getattr(self.child, fop.__name__)(*args, **kwargs)
 
 
-class Brick(Memory):
+class FailingFlushBrick(Memory):
     async def flush(self, call, fd):
         raise OSError(errno.ENOSPC, "written back too late")
 
@@ -64,10 +64,10 @@ class Plain(Translator):
 
 @pytest.mark.parametrize(
     "volume",
-    [lambda: Plain("v", [WritesBack("w", [Memory("m")])]), lambda: Brick("v")],
+    [lambda: Plain("v", [FailingFlush("w", [Memory("m")])]), lambda: FailingFlushBrick("v")],
     ids=["translator", "brick"],
 )
-def test_the_error_of_a_served_flush_reaches_the_program(volume):
+def test_server_flush_error_reaches_close(volume):
     async def main():
         network = testing.SimNetwork(1)
         server = Server("server", [volume()], listen_port=1, auth={"v": "*"})
@@ -84,7 +84,7 @@ def test_the_error_of_a_served_flush_reaches_the_program(volume):
     testing.run(main, seed=1)
 
 
-def test_which_volumes_do_nothing_at_a_flush():
+def test_noop_flush_is_masked_by_relay_and_afr():
     assert features_of(Plain("v", [Memory("m")])).noop_flush
     assert not features_of(SeesAll("v", [Memory("m")])).noop_flush
     assert not features_of(Afr("v", [Memory("a"), Memory("b")])).noop_flush

@@ -43,13 +43,13 @@ from volgraph.translators import Client, Memory
 pytestmark = both_backends
 
 
-def test_a_cut_connection_fails_the_calls_on_their_way_and_comes_back(backend: str) -> None:
+def test_disconnect_fails_calls_in_flight_then_client_reconnects(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (graph, client):
-            answer = client.stat(CALL, ROOT_LOC)
+            reply = client.stat(CALL, ROOT_LOC)
             world.cut()
             with fails(errno.ENOTCONN):
-                await answer
+                await reply
             assert client.state is State.DOWN
             with fails(errno.ENOTCONN):
                 client.stat(CALL, ROOT_LOC)
@@ -60,7 +60,7 @@ def test_a_cut_connection_fails_the_calls_on_their_way_and_comes_back(backend: s
     assert 3 < in_a_world(test, backend) < 4  # the reconnect interval, and the latency of a few messages
 
 
-def test_open_files_and_directories_are_open_again_after_a_reconnect(backend: str) -> None:
+def test_files_and_directories_are_reopened_after_reconnect(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (graph, client):
             fd = await made(client, flags=os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_TRUNC)
@@ -82,7 +82,7 @@ def test_open_files_and_directories_are_open_again_after_a_reconnect(backend: st
     in_a_world(test, backend)
 
 
-def test_a_file_that_became_read_only_while_it_was_written_is_opened_again(backend: str) -> None:
+def test_writable_fd_is_reopened_despite_lost_permission(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (graph, client):
             await client.setattr(CALL, ROOT_LOC, NewAttributes(mode=0o777))
@@ -103,7 +103,7 @@ def test_a_file_that_became_read_only_while_it_was_written_is_opened_again(backe
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_whenever_the_connection_is_cut_the_client_is_up_only_while_it_works(backend: str, seed: int) -> None:
+def test_client_state_matches_connection_under_random_disconnects(backend: str, seed: int) -> None:
     async def test(world: World) -> None:
         rng = random.Random(seed)
         async with world.connected(reconnect_interval=0.001) as (graph, client):
@@ -122,7 +122,7 @@ def test_whenever_the_connection_is_cut_the_client_is_up_only_while_it_works(bac
     in_a_world(test, backend, seed)
 
 
-def test_a_file_that_cannot_be_opened_again_fails_at_its_next_use(backend: str) -> None:
+def test_failed_reopen_gives_ebadfd_on_next_use(backend: str) -> None:
     """The server comes back with another brick."""
 
     async def main() -> None:
@@ -151,7 +151,7 @@ def test_a_file_that_cannot_be_opened_again_fails_at_its_next_use(backend: str) 
     run(main, 1, backend)
 
 
-def test_with_strict_locks_an_fd_that_held_locks_is_lost_with_them(backend: str) -> None:
+def test_strict_locks_invalidate_locked_fd_on_disconnect(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected(strict_locks=True) as (graph, client):
             locked, other = await made(client, b"locked"), await made(client, b"other")
@@ -167,7 +167,7 @@ def test_with_strict_locks_an_fd_that_held_locks_is_lost_with_them(backend: str)
     in_a_world(test, backend)
 
 
-def test_a_silent_server_costs_one_timeout(backend: str) -> None:
+def test_silent_server_is_detected_after_one_ping_timeout(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected(ping_timeout=8.0) as (graph, client):
             await anyio.sleep(101.3)  # silence alone is no fault
@@ -183,7 +183,7 @@ def test_a_silent_server_costs_one_timeout(backend: str) -> None:
     in_a_world(test, backend)
 
 
-def test_a_server_that_falls_silent_in_the_middle_costs_one_timeout_too(backend: str) -> None:
+def test_silent_server_is_detected_during_lock_wait(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.client(ping_timeout=8.0) as graph, world.client("other") as others:
             client, other = client_of(graph), client_of(others)
@@ -205,13 +205,13 @@ def test_a_server_that_falls_silent_in_the_middle_costs_one_timeout_too(backend:
 
 
 class CoarseClock(Clock):
-    """One tick is longer than a call takes: so is a millisecond, for a call to a server on the same machine."""
+    """A tick is longer than a call, as a millisecond is for a server on the same machine."""
 
     def monotonic(self) -> float:
         return super().monotonic() // 0.1 * 0.1
 
 
-def test_a_server_that_answers_within_one_tick_of_the_clock_is_not_silent(backend: str) -> None:
+def test_coarse_clock_causes_no_false_ping_timeout(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.client(ping_timeout=8.0) as graph, world.client("other") as others:
             graph.seams.clock = CoarseClock()
@@ -234,7 +234,7 @@ def _loc(fd: Fd) -> Loc:
     return Loc(fd.gfid)
 
 
-def test_one_call_that_is_not_answered_fails_alone(backend: str) -> None:
+def test_frame_timeout_fails_only_overdue_call(backend: str) -> None:
     async def test(world: World) -> None:
         world.brick.__dict__["fsync"] = lambda *_: never()
         async with world.connected(frame_timeout=30.0) as (_, client):
@@ -255,7 +255,7 @@ async def never() -> None:
     await anyio.sleep_forever()
 
 
-def test_a_blocking_lock_may_take_longer_than_any_limit(backend: str) -> None:
+def test_blocking_lock_is_exempt_from_frame_timeout(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected(frame_timeout=30.0) as (_, client):
             fd = await made(client)
@@ -269,7 +269,7 @@ def test_a_blocking_lock_may_take_longer_than_any_limit(backend: str) -> None:
     in_a_world(test, backend)
 
 
-def test_a_client_says_down_when_its_first_attempt_fails(backend: str) -> None:
+def test_client_reports_unreachable_after_first_failed_connect(backend: str) -> None:
     async def main() -> None:
         client = Client("client", remote_host="server", remote_port=PORT, remote_subvolume="brick")
         async with Graph(client, simulated(1, "client", SimNetwork(1))) as graph:
@@ -286,7 +286,7 @@ def test_a_client_says_down_when_its_first_attempt_fails(backend: str) -> None:
     assert run(main, 1, backend).seconds < 1
 
 
-def test_a_host_that_does_not_answer_at_all_is_down_within_the_timeout(backend: str) -> None:
+def test_unresponsive_host_is_reported_down_within_timeout(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)
         network.partition("client", "server")
@@ -298,7 +298,7 @@ def test_a_host_that_does_not_answer_at_all_is_down_within_the_timeout(backend: 
     assert run(main, 1, backend).seconds < 5.5
 
 
-def test_a_refused_client_says_why_and_waits_before_it_asks_again(backend: str) -> None:
+def test_refused_client_reports_reason_and_backs_off(backend: str) -> None:
     network_attempts: list[float] = []
 
     async def test(world: World) -> None:
@@ -321,7 +321,7 @@ def test_a_refused_client_says_why_and_waits_before_it_asks_again(backend: str) 
     in_a_world(test, backend, auth={})
 
 
-def test_other_failures_are_tried_again_at_each_interval(backend: str) -> None:
+def test_failed_connect_is_retried_every_reconnect_interval(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)
         client = Client(
@@ -336,7 +336,7 @@ def test_other_failures_are_tried_again_at_each_interval(backend: str) -> None:
     run(main, 1, backend)
 
 
-def test_a_caller_that_gives_up_leaves_the_connection_as_it_was(backend: str) -> None:
+def test_cancelled_call_leaves_connection_usable(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (_, client):
             fd = await made(client)
@@ -349,15 +349,15 @@ def test_a_caller_that_gives_up_leaves_the_connection_as_it_was(backend: str) ->
     in_a_world(test, backend)
 
 
-def test_an_open_that_was_given_up_and_released_is_closed_at_the_server(backend: str) -> None:
+def test_fd_released_before_open_reply_is_closed_on_server(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (_, client):
             fd = await made(client)
             client.release(fd)
             again = Fd(fd.gfid)
-            answer = client.open(CALL, Loc(fd.gfid), 0, again)
+            reply = client.open(CALL, Loc(fd.gfid), 0, again)
             client.release(again)  # before the server has answered
-            await answer
+            await reply
             await anyio.sleep(1)
             asked = CALL.with_xdata({"glusterfs.open-fd-count": 0})
             assert (await client.stat(asked, Loc(fd.gfid))).xdata == {"glusterfs.open-fd-count": 0}
@@ -365,12 +365,12 @@ def test_an_open_that_was_given_up_and_released_is_closed_at_the_server(backend:
     in_a_world(test, backend)
 
 
-def test_the_graph_closes_while_calls_are_on_their_way(backend: str) -> None:
+def test_closing_graph_fails_calls_in_flight(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (_, client):
-            answer = client.stat(CALL, ROOT_LOC)
+            reply = client.stat(CALL, ROOT_LOC)
         with fails(errno.ENOTCONN):
-            await answer
+            await reply
 
     in_a_world(test, backend)
 
@@ -383,7 +383,9 @@ def test_the_graph_closes_while_calls_are_on_their_way(backend: str) -> None:
         ({"remote_subvolume": "none"}, "remote-subvolume"),
     ],
 )
-def test_what_no_waiting_cures_is_named(backend: str, options: dict[str, str], corrects: str) -> None:
+def test_wrong_login_or_subvolume_is_diagnosed_as_misconfigured(
+    backend: str, options: dict[str, str], corrects: str
+) -> None:
     async def test(world: World) -> None:
         how = {"remote_host": "server", "remote_port": PORT, "remote_subvolume": "brick", **options}
         async with Graph(Client("far", **how), simulated(1, "client", world.network)) as graph:
@@ -407,10 +409,10 @@ def test_each_failed_standby_gets_its_own_remedy(backend: str) -> None:
     run(main, 1, backend)
 
 
-def test_a_server_that_takes_the_connection_and_does_not_answer_hangs(backend: str) -> None:
+def test_server_that_accepts_but_never_replies_is_diagnosed_hung(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)
-        await network.at("server").listen("server", PORT, lambda connection: Mute())
+        await network.at("server").listen("server", PORT, lambda connection: StoppedServer())
         client = Client("client", remote_host="server", remote_port=PORT, remote_subvolume="brick", ping_timeout=5.0)
         async with Graph(client, simulated(1, "client", network)) as graph:
             await graph.heard_from_top(10)
@@ -419,8 +421,8 @@ def test_a_server_that_takes_the_connection_and_does_not_answer_hangs(backend: s
     run(main, 1, backend)
 
 
-class Mute:
-    """A stopped process: the kernel takes what is sent to it."""
+class StoppedServer:
+    """Behaves like a stopped process, whose kernel still accepts data."""
 
     def received(self, data: Buffer) -> None: ...
     def drained(self) -> None: ...

@@ -1,4 +1,4 @@
-"""Callers share the lookups of the directories above their files, but get no answer from before their question."""
+"""Concurrent callers share the lookups of parent directories, but never one that was sent before their call."""
 
 import errno
 
@@ -18,15 +18,15 @@ pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("anyio_backend", ["asyn
 TO_B = way((A, b"a"), (NULL_GFID, b"b"))
 
 
-class Slow(Memory):
-    """Answers a lookup as of the moment when it comes, but late."""
+class HeldLookups(Memory):
+    """Executes a lookup immediately, and holds its reply until `gate` is resolved."""
 
     gate = None
-    asked = 0
+    lookups = 0
 
     async def lookup(self, call, loc):
         reply = await super().lookup(call, loc)
-        self.asked += 1
+        self.lookups += 1
         if self.gate is not None:
             await self.gate
         return reply
@@ -34,30 +34,30 @@ class Slow(Memory):
 
 @pytest.fixture
 async def served(monkeypatch):
-    """A client over a real socket, which takes its server for a brick of GlusterFS."""
+    """A client over a real socket, which treats its server as a GlusterFS brick."""
     monkeypatch.setattr(handshake.Limits, "from_options", lambda answered: handshake.Limits())
-    brick = Slow("brick")
+    brick = HeldLookups("brick")
     async with Graph(wired(brick)) as graph:
         assert await graph.up(10)
         await make(graph.top, way((A, b"a"), (B, b"b")))
         yield graph.top.client, brick
 
 
-async def test_one_lookup_of_a_directory_serves_all_callers_of_one_user(served, monkeypatch):
+async def test_parent_lookup_is_shared_among_callers_with_same_uid(served, monkeypatch):
     client, _ = served
     sent = count_messages(monkeypatch)
-    coming = [lookup_path(client, CALL, TO_B) for _ in range(5)]
+    pending = [lookup_path(client, CALL, TO_B) for _ in range(5)]
     assert len(sent) == 1 + 5
-    coming.append(lookup_path(client, Call(uid=4711), TO_B))
+    pending.append(lookup_path(client, Call(uid=4711), TO_B))
     assert len(sent) == 2 + 6
-    assert [(await each).iatt.gfid for each in coming] == [B] * 6
+    assert [(await each).iatt.gfid for each in pending] == [B] * 6
 
 
-async def test_a_lookup_that_has_left_is_not_shared(served):
+async def test_lookup_already_sent_is_not_shared(served):
     client, brick = served
-    brick.gate, brick.asked = ReplyFuture(), 0
+    brick.gate, brick.lookups = ReplyFuture(), 0
     earlier = lookup_path(client, CALL, TO_B)
-    await until(lambda: brick.asked >= 2)
+    await until(lambda: brick.lookups >= 2)
     await brick.rename(CALL, Loc(A, ROOT_GFID, b"a"), Loc(parent=ROOT_GFID, name=b"moved"))
     client.stat(CALL, Loc(A))  # other messages wait for the end of this turn
     later = lookup_path(client, CALL, TO_B)

@@ -28,19 +28,19 @@ LEAVES = ("one", "two")
         ("/run/a:b", [Endpoint("/run/a:b")]),
     ],
 )
-def test_entries_are_parsed(text: str, expected: list[Endpoint]) -> None:
+def test_endpoint_list_parses_and_round_trips(text: str, expected: list[Endpoint]) -> None:
     assert parse_endpoints(text) == expected
     assert parse_endpoints(",".join(map(str, expected))) == expected
 
 
 @pytest.mark.parametrize("text", ["a,", "a,,b", "a:", ":7", "a:0", "a:65536", "a:b", "[::1]:x"])
-def test_a_bad_entry_is_a_spec_error(text: str) -> None:
+def test_invalid_endpoint_is_spec_error(text: str) -> None:
     spec = f"volume c\ntype protocol/client\noption remote-host {text}\noption remote-subvolume b\nend-volume\n"
     with pytest.raises(volgraph.SpecError, match="option 'remote-host'"):
         volgraph.link(volgraph.parse(spec))
 
 
-def test_the_attribute_is_always_a_string() -> None:
+def test_remote_host_list_is_stored_as_string() -> None:
     assert client("v", "nas").remote_host == "nas"
     listed = client("v", ["a", "b:7"])
     assert listed.remote_host == "a,b:7"
@@ -84,7 +84,7 @@ def isolate_from_leaves(site: Site) -> None:
 
 
 @pytest.mark.parametrize("fault", [kill, freeze, isolate_from_leaves])
-def test_the_standby_takes_over_an_open_file(fault: Callable[[Site], None]) -> None:
+def test_standby_takes_over_open_file(fault: Callable[[Site], None]) -> None:
     async def test(site: Site) -> None:
         async with site.open(Afr("top", [east(), client("west")])) as vol:
             async with await vol.open("/log", "w") as file:
@@ -108,7 +108,7 @@ def test_the_standby_takes_over_an_open_file(fault: Callable[[Site], None]) -> N
 
 
 @pytest.mark.parametrize("fault", [kill, freeze, isolate_from_leaves])
-def test_a_client_starts_on_the_standby_without_waiting_for_the_first_host(fault: Callable[[Site], None]) -> None:
+def test_client_starts_on_standby_without_waiting_for_primary(fault: Callable[[Site], None]) -> None:
     async def test(site: Site) -> None:
         fault(site)
         await anyio.sleep(120)
@@ -120,7 +120,7 @@ def test_a_client_starts_on_the_standby_without_waiting_for_the_first_host(fault
     with_standby(test)
 
 
-def test_servers_that_are_only_slow_get_the_full_time() -> None:
+def test_slow_primary_is_still_used() -> None:
     async def test(site: Site) -> None:
         await anyio.sleep(60)
         async with site.open(east()) as vol:
@@ -129,7 +129,7 @@ def test_servers_that_are_only_slow_get_the_full_time() -> None:
     with_standby(test, SimNetwork(1, delay=(0.6, 0.6)))
 
 
-def test_a_move_loses_locks_like_any_reconnect() -> None:
+def test_failover_loses_locks() -> None:
     async def test(site: Site) -> None:
         async with site.open(east()) as vol:
             locked, plain = await vol.open("/locked", "w"), await vol.open("/plain", "w")
@@ -143,7 +143,7 @@ def test_a_move_loses_locks_like_any_reconnect() -> None:
     with_standby(test)
 
 
-def test_the_error_names_every_host() -> None:
+def test_connection_error_names_every_host() -> None:
     async def test(site: Site) -> None:
         site.network.die("first")
         site.network.die("second")
@@ -154,7 +154,7 @@ def test_the_error_names_every_host() -> None:
     with_standby(test)
 
 
-def test_a_responsive_inner_server_keeps_its_locks_while_another_client_waits() -> None:
+def test_responsive_inner_server_keeps_its_locks_while_another_client_waits() -> None:
     async def test(site: Site) -> None:
         async with site.open(east()) as holder, site.open(client("east", "second")) as waiter:
             held, wanted = await holder.open("/f", "w"), await waiter.open("/f", "r+")

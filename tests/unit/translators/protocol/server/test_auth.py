@@ -35,7 +35,7 @@ def rules(**given: object) -> Rules:
         ("", False),
     ],
 )
-def test_an_address_matches_patterns_and_networks(patterns: str, accepted: bool) -> None:
+def test_address_matches_patterns_and_networks(patterns: str, accepted: bool) -> None:
     assert matches("192.168.1.7", listed(patterns)) is accepted
 
 
@@ -45,7 +45,7 @@ def test_ipv6_addresses_are_matched_too() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "username", "password", "said"),
+    ("given", "username", "password", "reason"),
     [
         ({}, None, None, "neither"),
         ({"allow": {"v": "192.168.*"}}, None, None, None),
@@ -63,12 +63,12 @@ def test_ipv6_addresses_are_matched_too() -> None:
         ({"logins": {"v": "u"}, "passwords": {"u": "pä"}}, "u", "pä", None),
     ],
 )
-def test_a_client_needs_one_acceptance_and_no_refusal(
-    given: dict[str, object], username: str | None, password: str | None, said: str | None
+def test_client_needs_matching_allow_rule_and_no_rejection(
+    given: dict[str, object], username: str | None, password: str | None, reason: str | None
 ) -> None:
     refusal = rules(**given).refusal("v", PEER, username, password)
 
-    assert refusal is None if said is None else said in (refusal or "")
+    assert refusal is None if reason is None else reason in (refusal or "")
 
 
 @pytest.mark.parametrize(
@@ -176,7 +176,7 @@ async def test_host_names_are_resolved_at_startup(
 
 @pytest.mark.anyio
 @pytest.mark.both_loops
-async def test_a_resolver_that_hangs_does_not_block_startup(
+async def test_resolver_that_hangs_does_not_block_startup(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(Sockets, "resolve", lambda self, host: anyio.sleep_forever())

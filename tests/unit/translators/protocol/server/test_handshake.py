@@ -1,4 +1,4 @@
-"""Which clients may attach to a served volume, and which calls are answered before. In virtual time."""
+"""Which clients may attach to a served volume, and which calls work before that. In virtual time."""
 
 import errno
 from contextlib import nullcontext
@@ -38,17 +38,17 @@ pytestmark = both_backends
 # --- attaching -------------------------------------------------------------------------------------------------------
 
 
-def test_a_volume_without_rules_admits_no_client(backend: str) -> None:
+def test_volume_without_rules_admits_no_client(backend: str) -> None:
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
-        op_ret, op_errno, said = await peer.attach()
+        op_ret, op_errno, options = await peer.attach()
         assert (op_ret, op_errno) == (-1, errno.EACCES)
-        assert "auth.addr.brick.allow" in (codecs.old_text(said, "ERROR") or "")
+        assert "auth.addr.brick.allow" in (codecs.old_text(options, "ERROR") or "")
 
     in_a_world(test, backend, auth={})
 
 
-def test_a_client_that_is_not_admitted_gets_the_reason(backend: str) -> None:
+def test_invalid_attach_fails_with_specific_errno(backend: str) -> None:
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
         assert (await peer.attach(volume=""))[:2] == (-1, errno.EINVAL)
@@ -56,9 +56,9 @@ def test_a_client_that_is_not_admitted_gets_the_reason(backend: str) -> None:
         assert (await peer.attach(volume="served"))[:2] == (-1, errno.ENOENT)  # the server itself is no volume
         assert (await peer.attach(process_uuid=""))[:2] == (-1, errno.EINVAL)
         assert (await peer.attach(fops_version="400"))[:2] == (-1, errno.EINVAL)
-        op_ret, _, said = await peer.attach()
+        op_ret, _, options = await peer.attach()
         assert op_ret == 0
-        assert {key: codecs.old_text(said, key) for key in ("ERROR", "child_up")} == {
+        assert {key: codecs.old_text(options, key) for key in ("ERROR", "child_up")} == {
             "ERROR": "Success",
             "child_up": "1",
         }
@@ -67,7 +67,7 @@ def test_a_client_that_is_not_admitted_gets_the_reason(backend: str) -> None:
     in_a_world(test, backend)
 
 
-def test_a_login_admits_a_client_whose_address_is_not_listed(backend: str) -> None:
+def test_login_admits_client_whose_address_is_not_listed(backend: str) -> None:
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
         assert (await peer.attach())[1] == errno.EACCES
@@ -78,7 +78,7 @@ def test_a_login_admits_a_client_whose_address_is_not_listed(backend: str) -> No
     in_a_world(test, backend, auth={}, auth_login={"brick": "u,v"}, auth_password={"u": "secret"})
 
 
-def test_before_a_client_has_attached_only_its_handshake_is_answered(backend: str) -> None:
+def test_only_handshake_calls_are_served_before_attach(backend: str) -> None:
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
         body = BY_FOP["stat"].encode_request([ROOT_LOC], lambda fd: -2, None)
@@ -94,7 +94,7 @@ def test_before_a_client_has_attached_only_its_handshake_is_answered(backend: st
     in_a_world(test, backend)
 
 
-def test_a_client_that_does_not_attach_is_dropped(backend: str) -> None:
+def test_client_that_does_not_attach_is_dropped(backend: str) -> None:
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.ended()
@@ -102,7 +102,7 @@ def test_a_client_that_does_not_attach_is_dropped(backend: str) -> None:
     assert HANDSHAKE_SECONDS <= in_a_world(test, backend) < HANDSHAKE_SECONDS + 6
 
 
-def test_a_client_that_does_not_finish_a_record_is_dropped(backend: str) -> None:
+def test_client_that_does_not_finish_record_is_dropped(backend: str) -> None:
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
@@ -112,7 +112,7 @@ def test_a_client_that_does_not_finish_a_record_is_dropped(backend: str) -> None
     assert RECORD_SECONDS <= in_a_world(test, backend) < RECORD_SECONDS + 6
 
 
-def test_more_clients_than_there_is_room_for_are_turned_away(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_beyond_limit_are_refused(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "CLIENTS_MAX", 2)
     monkeypatch.setattr(server_module, "CONNECTIONS_MAX", 3)
 
@@ -120,9 +120,9 @@ def test_more_clients_than_there_is_room_for_are_turned_away(backend: str, monke
         peers = [await RawPeer(world.network, f"host{number}").connect() for number in range(4)]
         await peers[3].ended()
         assert (await peers[0].attach())[0] == (await peers[1].attach())[0] == 0
-        op_ret, op_errno, said = await peers[2].attach()
+        op_ret, op_errno, options = await peers[2].attach()
         assert (op_ret, op_errno) == (-1, errno.EUSERS)
-        assert "limit of 2 clients" in (codecs.old_text(said, "ERROR") or "")
+        assert "limit of 2 clients" in (codecs.old_text(options, "ERROR") or "")
         peers[1].close()
         await anyio.sleep(1)
         assert (await peers[2].attach())[0] == 0
@@ -133,7 +133,7 @@ def test_more_clients_than_there_is_room_for_are_turned_away(backend: str, monke
 # --- the spec --------------------------------------------------------------------------------------------------------
 
 
-def test_a_spec_is_handed_out_under_its_key(backend: str, tmp_path: Path) -> None:
+def test_getspec_returns_spec_for_key_or_default(backend: str, tmp_path: Path) -> None:
     common, special = tmp_path / "common.vol", tmp_path / "special.vol"
     common.write_text("volume common\n")
     special.write_text("volume special\n")
@@ -171,7 +171,7 @@ def client_spec(directory: Path, password: str, volume: str = "brick") -> Path:
         ("${password}", "brick", False),
     ],
 )
-def test_a_rejected_address_gets_no_spec_with_a_password(
+def test_rejected_address_gets_no_spec_with_password(
     backend: str, tmp_path: Path, rules: dict[str, Any], password: str, volume: str, withheld: bool
 ) -> None:
     path = client_spec(tmp_path, password, volume)
@@ -186,14 +186,14 @@ def test_a_rejected_address_gets_no_spec_with_a_password(
     assert any(each.startswith("SECURITY: volume-filename client.vol") for each in warnings) is withheld
 
 
-def test_a_rule_for_another_volume_does_not_withhold_a_spec(backend: str, tmp_path: Path) -> None:
+def test_rule_for_another_volume_does_not_withhold_spec(backend: str, tmp_path: Path) -> None:
     path = client_spec(tmp_path, "hunter2", "own")
     server = Server("s", (Memory("own"), Memory("other")), auth_reject={"other": "10.*"}, volume_filename=str(path))
 
     assert "hunter2" in server.spec("any", "10.0.0.1:49152")
 
 
-def test_a_server_without_a_spec_answers_enoent(backend: str) -> None:
+def test_getspec_without_spec_fails_with_enoent(backend: str) -> None:
     async def test(world: World) -> None:
         with fails(errno.ENOENT):
             await fetch_spec(world.network.at("client"), "server", "volume", PORT)
@@ -201,7 +201,7 @@ def test_a_server_without_a_spec_answers_enoent(backend: str) -> None:
     in_a_world(test, backend)
 
 
-def test_a_port_that_is_taken_fails_the_whole_graph_and_names_the_address(backend: str) -> None:
+def test_port_in_use_fails_startup_and_names_address(backend: str) -> None:
     async def test(world: World) -> None:
         other = Server("other", [Memory("b")], listen_port=PORT, auth={})
         with fails(errno.EADDRINUSE) as caught:

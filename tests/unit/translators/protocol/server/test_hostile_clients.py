@@ -1,4 +1,4 @@
-"""A server and clients that send wrong bytes. In virtual time."""
+"""A server against clients that send malformed requests. In virtual time."""
 
 import errno
 
@@ -63,8 +63,8 @@ def test_invalid_names_do_not_get_past_the_server(backend: str, name: bytes, cod
     in_a_world(test, backend)
 
 
-def test_a_fop_that_is_not_supported_is_answered_in_full(backend: str) -> None:
-    """After a bare "procedure unknown", a client of GlusterFS would tell its application ENOTCONN."""
+def test_unsupported_fop_gets_complete_eopnotsupp_reply(backend: str) -> None:
+    """After a bare "procedure unknown", a GlusterFS client would return ENOTCONN to its application."""
 
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
@@ -80,7 +80,7 @@ def test_a_fop_that_is_not_supported_is_answered_in_full(backend: str) -> None:
     in_a_world(test, backend)
 
 
-def test_every_failure_is_as_long_as_a_reply(backend: str) -> None:
+def test_error_reply_has_full_reply_length(backend: str) -> None:
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
@@ -94,7 +94,7 @@ def test_every_failure_is_as_long_as_a_reply(backend: str) -> None:
     in_a_world(test, backend)
 
 
-def test_arguments_that_cannot_be_read_are_refused_and_the_next_call_is_served(backend: str) -> None:
+def test_malformed_arguments_are_refused_without_disconnecting(backend: str) -> None:
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
@@ -107,7 +107,7 @@ def test_arguments_that_cannot_be_read_are_refused_and_the_next_call_is_served(b
     in_a_world(test, backend)
 
 
-def test_a_record_that_is_no_call_ends_the_connection(backend: str) -> None:
+def test_malformed_record_closes_connection(backend: str) -> None:
     async def test(world: World) -> None:
         for raw in (b"\x80\0\0\0", b"\x80\0\0\4\0\0\0\0", b"\x80\0\0\x28" + b"\xff" * 40, b"\xff\xff\xff\xff"):
             peer = await RawPeer(world.network).connect()
@@ -120,7 +120,7 @@ def test_a_record_that_is_no_call_ends_the_connection(backend: str) -> None:
     in_a_world(test, backend)
 
 
-def test_an_unknown_kind_of_credential_is_denied(backend: str) -> None:
+def test_unknown_kind_of_credential_is_denied(backend: str) -> None:
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
@@ -143,7 +143,7 @@ def test_numbers_out_of_range_are_refused(backend: str) -> None:
     in_a_world(test, backend)
 
 
-def test_a_read_of_four_gigabytes_brings_what_one_reply_may_hold(backend: str) -> None:
+def test_huge_read_is_capped_at_reply_size_limit(backend: str) -> None:
     sizes: list[int] = []
 
     async def test(world: World) -> None:

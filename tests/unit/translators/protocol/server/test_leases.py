@@ -103,7 +103,7 @@ async def assert_granted_after(seconds, *args, **options):
 @pytest.mark.parametrize("wait", [True, False], ids=["waiting", "polling"])
 @pytest.mark.parametrize("kind", ["inodelk", "entrylk", "fcntl"])
 @pytest.mark.parametrize("stack", ["brick", "afr", "unify", "two hops", "served replicas"])
-async def test_only_the_silent_holder_of_a_wanted_lock_is_disconnected(stack, kind, wait):
+async def test_only_silent_holder_of_wanted_lock_is_disconnected(stack, kind, wait):
     async with Site() as site:
         server = await site.serve(volume=await site.stack(stack), lock_grace=20)
         clients = holder, bystander, waiter = await site.clients("holder", "other", "waiter", volume=server.child.name)
@@ -119,7 +119,7 @@ async def test_only_the_silent_holder_of_a_wanted_lock_is_disconnected(stack, ki
 
 @pytest.mark.both_loops
 @pytest.mark.parametrize(("kind", "seconds"), [("inodelk", LEASE), ("fcntl", GRACE)])
-async def test_waiter_pays_once_for_all_replicas(kind, seconds):
+async def test_lock_waiter_waits_one_lease_for_all_replicas(kind, seconds):
     async with Site() as site:
         holder = await site.run("holder", await site.stack("served replicas"))
         waiter = await site.run("waiter", Afr("mirror", [remote(host) for host in "abc"]))
@@ -130,7 +130,7 @@ async def test_waiter_pays_once_for_all_replicas(kind, seconds):
         await assert_granted_after(seconds, waiter, kind, fds[1])
 
 
-async def test_lease_of_a_queued_client_runs_before_it_gets_the_lock():
+async def test_lease_of_queued_client_runs_before_grant():
     async with Site() as site:
         await site.serve()
         holder, queued, waiter = await site.clients("holder", "queued", "waiter", ping_timeout=0)
@@ -142,7 +142,7 @@ async def test_lease_of_a_queued_client_runs_before_it_gets_the_lock():
         await assert_granted_after(LEASE, waiter)
 
 
-async def test_waiter_need_not_use_the_same_server_as_the_holder():
+async def test_silent_holder_behind_proxy_is_disconnected_for_direct_waiter():
     async with Site() as site:
         far = await site.serve("far")
         await site.serve(volume=remote("far"))
@@ -154,7 +154,7 @@ async def test_waiter_need_not_use_the_same_server_as_the_holder():
 
 
 @pytest.mark.parametrize(("is_server", "seconds"), [(False, GRACE), (True, LEASE)])
-async def test_fcntl_lock_extends_the_lease_on_internal_locks_except_for_inner_servers(is_server, seconds):
+async def test_fcntl_lock_extends_lease_except_for_inner_servers(is_server, seconds):
     async with Site() as site:
         server, holder = await site.serve(), remote("server")
         await (site.serve if is_server else site.run)("holder", holder)
@@ -165,7 +165,7 @@ async def test_fcntl_lock_extends_the_lease_on_internal_locks_except_for_inner_s
 
 
 @pytest.mark.parametrize("case", ["idle", "pauses", "unlimited grace"])
-async def test_holder_keeps_a_wanted_lock(case):
+async def test_holder_within_its_lease_keeps_contended_lock(case):
     async with Site() as site:
         await site.serve(lock_grace=0 if case == "unlimited grace" else 1)
         holder, waiter = await site.clients("holder", "waiter", ping_timeout=0)
@@ -178,7 +178,7 @@ async def test_holder_keeps_a_wanted_lock(case):
         assert not request.settled
 
 
-async def test_neither_an_old_attempt_nor_the_holders_own_request_counts_as_wanting():
+async def test_stale_attempt_and_own_request_are_not_contention():
     async with Site() as site:
         server = await site.serve()
         holder, other = await site.clients("holder", "other")
@@ -204,7 +204,7 @@ async def test_client_without_locks_is_not_probed():
         assert site.network.bytes_sent.total() == before
 
 
-async def test_stall_of_both_sides_disconnects_nobody():
+async def test_stall_of_both_sides_disconnects_no_client():
     async with Site() as site:
         server = await site.serve()
         holder, waiter = await site.clients("holder", "waiter")
@@ -243,7 +243,7 @@ async def raw_holder(site, **options):
     return peer
 
 
-async def test_slow_request_is_not_silence():
+async def test_slowly_sent_request_keeps_lease_alive():
     async with Site() as site:
         server = await site.serve()
         peer = await raw_holder(site, volgraph_lock_lease="10")
@@ -254,7 +254,7 @@ async def test_slow_request_is_not_silence():
         assert not request.settled
 
 
-async def test_slow_reply_is_not_silence(monkeypatch):
+async def test_slowly_received_reply_keeps_lease_alive(monkeypatch):
     async with Site() as site:
         server = await site.serve()
         (holder,) = await site.clients("holder")
@@ -268,7 +268,7 @@ async def test_slow_reply_is_not_silence(monkeypatch):
         assert not request.settled
 
 
-async def test_frozen_client_with_unread_replies_is_silent(monkeypatch):
+async def test_frozen_client_with_unread_replies_loses_lease(monkeypatch):
     monkeypatch.setattr(session, "HELD_BYTES_MAX", 1000)
     async with Site() as site:
         server = await site.serve()
@@ -284,7 +284,7 @@ async def test_frozen_client_with_unread_replies_is_silent(monkeypatch):
 
 
 @pytest.mark.parametrize(("options", "is_ended"), [({}, False), ({"volgraph_lease": "10"}, True)])
-async def test_of_older_clients_only_inner_servers_are_disconnected(options, is_ended):
+async def test_older_client_is_disconnected_only_if_it_requested_lease(options, is_ended):
     async with Site() as site:
         await site.serve()
         peer = await raw_holder(site, **options)
@@ -294,7 +294,7 @@ async def test_of_older_clients_only_inner_servers_are_disconnected(options, is_
 
 
 @pytest.mark.parametrize("is_server", [False, True])
-async def test_only_inner_servers_request_the_lease_that_older_servers_enforce(is_server):
+async def test_only_inner_servers_request_lease_that_older_servers_enforce(is_server):
     async with Site() as site:
         server = await site.serve()
         await (site.serve if is_server else site.run)("client", remote("server"))

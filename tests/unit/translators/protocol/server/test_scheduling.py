@@ -1,4 +1,4 @@
-"""How clients learn the state of a volume, and how calls take turns. In virtual time."""
+"""State notifications, call scheduling and flow control. In virtual time."""
 
 import errno
 import traceback
@@ -53,7 +53,7 @@ WRITE = Flock(LockType.WRITE)
 UNLOCK = Flock(LockType.UNLOCK)
 
 
-def test_a_client_is_told_when_the_volume_at_its_server_goes_down_and_up(backend: str) -> None:
+def test_client_follows_state_of_served_volume(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (graph, client):
             world.brick.rise(ChildDown(world.brick, "its disk is gone"))
@@ -72,7 +72,7 @@ def test_a_client_is_told_when_the_volume_at_its_server_goes_down_and_up(backend
     in_a_world(test, backend)
 
 
-def test_a_server_is_up_while_one_of_its_volumes_is(backend: str) -> None:
+def test_server_is_up_while_one_of_its_volumes_is(backend: str) -> None:
     async def main() -> list[State]:
         bricks = [Memory("a"), Memory("b")]
         async with Graph(Server("server", bricks, auth={}), simulated(1)) as graph:
@@ -85,35 +85,35 @@ def test_a_server_is_up_while_one_of_its_volumes_is(backend: str) -> None:
     assert run(main, 1, backend).value == [State.UP, State.UP, State.DOWN, State.UP]
 
 
-# --- the way of a call, and whose turn it is -------------------------------------------------------------------------
+# --- dispatch and flow control ------------- -------------------------------------------------------------------------
 
 
-def test_a_call_goes_straight_from_the_socket_to_the_fop(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every function in between costs time with every call, and is one more to read."""
-    ways: list[list[str]] = []
+def test_call_stack_from_socket_to_fop_stays_shallow(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each extra frame adds time to every call, and is one more function to read."""
+    stacks: list[list[str]] = []
     stat = Memory.stat
 
     def noted(self: Memory, *args: Any) -> Any:
         names = [frame.name for frame in traceback.extract_stack()]
-        ways.append(names[names.index("received") : -1])
+        stacks.append(names[names.index("received") : -1])
         return stat(self, *args)
 
     async def test(world: World) -> None:
         async with world.connected() as (_, client):
             await client.stat(CALL, ROOT_LOC)
 
-    noted.__module__ = Memory.__module__  # fops of other authors are watched
+    noted.__module__ = Memory.__module__  # otherwise it would be wrapped like a plugin's fop
     monkeypatch.setattr(Memory, "stat", noted)
     in_a_world(test, backend)
 
-    assert ways == [["received", "_resume", "_process_slice", "_answer", "take", "wind", "start"]]
+    assert stacks == [["received", "_resume", "_process_slice", "_answer", "take", "wind", "start"]]
 
 
-def test_a_client_with_many_calls_does_not_keep_others_waiting(backend: str) -> None:
-    """Of three hundred calls that come at once, sixty-four are answered before other tasks run."""
+def test_burst_of_calls_yields_to_other_tasks(backend: str) -> None:
+    """Of 300 calls that arrive together, 64 are served before other tasks run."""
 
     async def test(world: World) -> None:
-        connection = Sent()
+        connection = CountingConnection()
         session = Session(world.server, connection, 77)
         ping = rpc.plain_call(1, rpc.DUMP_PROGRAM, rpc.DUMP_VERSION, handshake.PING, b"")
         session.received(ping * 300)
@@ -130,7 +130,7 @@ def test_a_client_with_many_calls_does_not_keep_others_waiting(backend: str) -> 
 
 
 @attrs.define(eq=False)
-class Sent:
+class CountingConnection:
     """A connection that counts what is sent."""
 
     peer: str = "10.0.0.1:1"
@@ -155,20 +155,18 @@ class Sent:
         pass
 
 
-def test_calls_beyond_those_that_may_be_under_way_wait_their_turn(
-    backend: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_calls_beyond_outstanding_limit_are_queued(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session_module, "OUTSTANDING_MAX", 3)
 
     async def test(world: World) -> None:
-        go_on = anyio.Event()
+        resume = anyio.Event()
         real = world.brick.stat
         begun = 0
 
         async def slow(call: Call, loc: Loc) -> object:
             nonlocal begun
             begun += 1
-            await go_on.wait()
+            await resume.wait()
             return await real(call, loc)
 
         world.brick.__dict__["stat"] = slow
@@ -184,16 +182,14 @@ def test_calls_beyond_those_that_may_be_under_way_wait_their_turn(
             busy = [client.stat(CALL, ROOT_LOC) for _ in range(8)]
             await anyio.sleep(1)
             assert begun == 3
-            go_on.set()
+            resume.set()
             for answer in busy:
                 assert (await answer).iatt.is_dir
 
     in_a_world(test, backend)
 
 
-def test_the_server_stops_reading_from_a_client_that_takes_no_answers(
-    backend: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unread_replies_apply_backpressure(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session_module, "HELD_BYTES_MAX", 3 * MIB)
 
     async def test(world: World) -> None:
@@ -217,10 +213,10 @@ def test_the_server_stops_reading_from_a_client_that_takes_no_answers(
 
 
 @pytest.mark.parametrize("seconds", [0, 0.01])
-def test_a_burst_of_writes_and_reads_waits_its_turn(
+def test_client_throttles_burst_below_server_buffer_limit(
     backend: str, seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whether the brick answers at once or later: the client never sends so much that the server stops reading."""
+    """With a fast or a slow brick, the client never sends enough to make the server stop reading."""
     monkeypatch.setattr(calls_module, "IN_FLIGHT_BYTES_MAX", 2 * MIB)
     monkeypatch.setattr(session_module, "HELD_BYTES_MAX", 4 * MIB)
     paused: list[Session] = []
@@ -249,7 +245,7 @@ def test_a_burst_of_writes_and_reads_waits_its_turn(
     in_a_world(test, backend)
 
 
-def test_calls_that_wait_for_their_turn_fail_with_the_connection(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queued_calls_fail_on_disconnect(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls_module, "IN_FLIGHT_MAX", 2)
 
     async def test(world: World) -> None:
@@ -258,24 +254,24 @@ def test_calls_that_wait_for_their_turn_fail_with_the_connection(backend: str, m
 
         world.brick.__dict__["stat"] = never
         async with world.connected() as (_, client):
-            answers = [client.stat(CALL, ROOT_LOC) for _ in range(5)]
+            replies = [client.stat(CALL, ROOT_LOC) for _ in range(5)]
             await anyio.sleep(1)
             world.cut()
-            for answer in answers:
+            for answer in replies:
                 with fails(errno.ENOTCONN):
                     await answer
 
     in_a_world(test, backend)
 
 
-def test_a_slow_line_that_still_carries_bytes_is_not_taken_for_dead(backend: str) -> None:
-    """One write takes longer than `ping-timeout` to send. Only when no more bytes leave is the server given up."""
+def test_slow_link_with_progress_does_not_time_out(backend: str) -> None:
+    """One write takes longer than `ping-timeout` to send. The client gives up only when no more bytes leave."""
 
     async def main() -> list[str]:
         ends: list[str] = []
         for line_speed in (100_000, 0):
-            line = SlowLine(bytes_a_second=line_speed)
-            calls = Calls(Deaf(), SimClock().monotonic, 10.0, 0)
+            line = SlowConnection(bytes_a_second=line_speed)
+            calls = Calls(NullOwner(), SimClock().monotonic, 10.0, 0)
             calls.connection = line
             line.unsent = 2 * MIB
             calls.ask(rpc.DUMP_PROGRAM, rpc.DUMP_VERSION, handshake.PING, b"", lambda _: None)
@@ -290,8 +286,8 @@ def test_a_slow_line_that_still_carries_bytes_is_not_taken_for_dead(backend: str
     assert run(main, 1, backend).value == ["lives", "no reply for 10 s"]
 
 
-class Deaf:
-    """The owner of a connection. It ignores all news."""
+class NullOwner:
+    """A connection owner that ignores all events."""
 
     name = "nobody"
 
@@ -300,8 +296,8 @@ class Deaf:
 
 
 @attrs.define(eq=False)
-class SlowLine(Sent):
-    """A connection that sends a fixed number of bytes in each second, and gets no answer."""
+class SlowConnection(CountingConnection):
+    """A connection that sends a fixed number of bytes per second, and gets no reply."""
 
     bytes_a_second: int = 0
 

@@ -52,7 +52,7 @@ def brick_of(world: World) -> Memory:
 # --- open files ------------------------------------------------------------------------------------------------------
 
 
-def test_the_lowest_free_number_is_given_and_wrong_ones_are_refused(backend: str) -> None:
+def test_server_assigns_lowest_free_fd_and_rejects_unknown_ones(backend: str) -> None:
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
@@ -73,7 +73,7 @@ def test_the_lowest_free_number_is_given_and_wrong_ones_are_refused(backend: str
     in_a_world(test, backend)
 
 
-def test_a_number_of_another_connection_opens_nothing(backend: str) -> None:
+def test_fd_number_of_another_connection_is_rejected(backend: str) -> None:
     async def test(world: World) -> None:
         one, two = await RawPeer(world.network).connect(), await RawPeer(world.network, "two").connect()
         await one.attach()
@@ -84,7 +84,7 @@ def test_a_number_of_another_connection_opens_nothing(backend: str) -> None:
     in_a_world(test, backend)
 
 
-def test_everything_is_released_when_a_client_is_gone(backend: str) -> None:
+def test_fds_are_released_when_client_disconnects(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.client("watcher") as watching:
             watcher = client_of(watching)
@@ -100,43 +100,43 @@ def test_everything_is_released_when_a_client_is_gone(backend: str) -> None:
     in_a_world(test, backend)
 
 
-def test_a_file_that_is_released_while_it_is_read_stays_open_until_it_was(backend: str) -> None:
+def test_release_waits_for_fops_in_flight(backend: str) -> None:
     async def test(world: World) -> None:
         released: list[Fd] = []
-        go_on = anyio.Event()
-        real, give_back = world.brick.fstat, world.brick.release
+        resume = anyio.Event()
+        real, real_release = world.brick.fstat, world.brick.release
 
         async def slow(call: Call, fd: Fd) -> object:
-            await go_on.wait()
+            await resume.wait()
             assert not released
             return await real(call, fd)
 
         def releasing(fd: Fd) -> None:
             released.append(fd)
-            give_back(fd)
+            real_release(fd)
 
         world.brick.__dict__.update(fstat=slow, release=releasing)
         async with world.connected() as (_, client):
             fd = await made(client)
-            answer = client.fstat(CALL, fd)
+            reply = client.fstat(CALL, fd)
             client.release(fd)
             await anyio.sleep(1)
             assert not released
-            go_on.set()
-            assert (await answer).iatt.size == 8
+            resume.set()
+            assert (await reply).iatt.size == 8
             assert len(released) == 1
 
     in_a_world(test, backend)
 
 
 @pytest.mark.parametrize("fop", ["open", "opendir", "create"])
-def test_a_file_that_took_time_to_open_is_closed_like_the_others(backend: str, fop: str) -> None:
-    """Replication answers later, as it asks several copies. A memory brick answers at once."""
+def test_asynchronously_opened_fd_is_released(backend: str, fop: str) -> None:
+    """A mirror replies asynchronously, unlike a memory brick."""
 
     async def test(world: World) -> None:
         opened: list[Fd] = []
         released: list[Fd] = []
-        real, give_back = getattr(world.brick, fop), world.brick.release
+        real, real_release = getattr(world.brick, fop), world.brick.release
 
         async def slow(*args: Any) -> object:
             await anyio.sleep(0.1)
@@ -145,7 +145,7 @@ def test_a_file_that_took_time_to_open_is_closed_like_the_others(backend: str, f
 
         def releasing(fd: Fd) -> None:
             released.append(fd)
-            give_back(fd)
+            real_release(fd)
 
         world.brick.__dict__["release"] = releasing
         async with world.connected() as (_, client):
@@ -167,7 +167,7 @@ def test_a_file_that_took_time_to_open_is_closed_like_the_others(backend: str, f
     in_a_world(test, backend)
 
 
-def test_a_read_longer_than_one_message_is_cut_and_such_a_write_is_refused(backend: str) -> None:
+def test_oversized_read_is_shortened_and_oversized_write_refused(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (_, client):
             fd = await made(client)
@@ -182,7 +182,7 @@ def test_a_read_longer_than_one_message_is_cut_and_such_a_write_is_refused(backe
     in_a_world(test, backend)
 
 
-def test_a_client_that_meets_a_limit_of_its_server_is_told_which(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_limit_errors_name_the_limit(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session_module, "FDS_MAX", 3)
 
     async def test(world: World) -> None:
@@ -208,7 +208,7 @@ def test_a_client_that_meets_a_limit_of_its_server_is_told_which(backend: str, m
 # --- locks -----------------------------------------------------------------------------------------------------------
 
 
-def test_the_locks_of_a_client_that_is_gone_are_free(backend: str) -> None:
+def test_locks_are_released_when_client_disconnects(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.client("other") as others:
             other = client_of(others)
@@ -229,34 +229,34 @@ def test_the_locks_of_a_client_that_is_gone_are_free(backend: str) -> None:
     in_a_world(test, backend)
 
 
-def test_a_lock_that_is_granted_after_its_client_has_gone_is_released(backend: str) -> None:
+def test_lock_granted_after_disconnect_is_released(backend: str) -> None:
     async def test(world: World) -> None:
-        on_its_way, go_on = anyio.Event(), anyio.Event()
+        started, resume = anyio.Event(), anyio.Event()
         real = world.brick.inodelk
 
         async def slow(*args: Any) -> object:
-            on_its_way.set()
-            await go_on.wait()
+            started.set()
+            await resume.wait()
             return await real(*args)
 
         async with world.connected() as (_, client):
             fd = await made(client)
             world.brick.__dict__["inodelk"] = slow
             lost = client.inodelk(CALL, DOMAIN, Loc(fd.gfid), LockCommand.SET, WRITE)
-            await on_its_way.wait()
+            await started.wait()
             world.cut("client")
             with fails(errno.ENOTCONN):
                 await lost
             await anyio.sleep(1)
-            go_on.set()
+            resume.set()
             await anyio.sleep(1)
             assert brick_of(world).locks.holders(fd.gfid) == []
 
     in_a_world(test, backend)
 
 
-def test_a_lock_holder_is_told_that_another_client_waits(backend: str) -> None:
-    heard: list[Contention] = []
+def test_lock_holder_is_notified_of_contention(backend: str) -> None:
+    events: list[Contention] = []
 
     async def test(world: World) -> None:
         async with world.client("other") as others, world.client() as graph:
@@ -264,13 +264,13 @@ def test_a_lock_holder_is_told_that_another_client_waits(backend: str) -> None:
             assert await graph.up(10)
             assert await others.up(10)
             fd = await made(client)
-            client.__dict__["rise"] = heard.append
+            client.__dict__["rise"] = events.append
             await client.inodelk(CALL, DOMAIN, Loc(fd.gfid), LockCommand.SET, WRITE)
             await client.entrylk(CALL, DOMAIN, ROOT_LOC, b"f", EntryLockCommand.TRY, LockType.WRITE)
             one = other.inodelk(CALL, DOMAIN, Loc(fd.gfid), LockCommand.WAIT, WRITE)
             two = other.entrylk(CALL, DOMAIN, ROOT_LOC, b"f", EntryLockCommand.LOCK, LockType.WRITE)
             await anyio.sleep(1)
-            assert [(each.gfid, each.domain, each.name) for each in heard] == [
+            assert [(each.gfid, each.domain, each.name) for each in events] == [
                 (fd.gfid, DOMAIN, None),
                 (ROOT_GFID, DOMAIN, b"f"),
             ]
@@ -283,18 +283,18 @@ def test_a_lock_holder_is_told_that_another_client_waits(backend: str) -> None:
     in_a_world(test, backend)
 
 
-def test_a_server_in_between_releases_the_locks_of_its_own_clients(backend: str) -> None:
-    """client -> server in between -> its own client -> server of the brick. The last connection stays."""
+def test_proxy_releases_locks_of_disconnected_client(backend: str) -> None:
+    """The proxy's own connection to the brick's server stays up."""
 
     async def test(world: World) -> None:
         inner = Client("inner", remote_host="server", remote_port=PORT, remote_subvolume="brick")
-        between = Server("between", [inner], listen_port=PORT, auth={"inner": "*"})
+        proxy = Server("between", [inner], listen_port=PORT, auth={"inner": "*"})
 
         def outer(host: str) -> Graph:
             client = Client(host, remote_host="between", remote_port=PORT, remote_subvolume="inner")
             return Graph(client, simulated(1, host, world.network))
 
-        async with Graph(between, simulated(1, "between", world.network)) as graph:
+        async with Graph(proxy, simulated(1, "between", world.network)) as graph:
             assert await graph.up(10)
             async with outer("two") as seconds:
                 two = client_of(seconds)
@@ -326,27 +326,27 @@ def test_a_server_in_between_releases_the_locks_of_its_own_clients(backend: str)
     in_a_world(test, backend)
 
 
-def test_a_server_in_between_tells_the_client_that_holds_the_lock(backend: str) -> None:
-    heard: list[Contention] = []
+def test_proxy_forwards_contention_to_lock_holder(backend: str) -> None:
+    events: list[Contention] = []
 
     async def test(world: World) -> None:
         inner = Client("inner", remote_host="server", remote_port=PORT, remote_subvolume="brick")
-        between = Server("between", [inner], listen_port=PORT, auth={"inner": "*"})
+        proxy = Server("between", [inner], listen_port=PORT, auth={"inner": "*"})
         outer = Client("outer", remote_host="between", remote_port=PORT, remote_subvolume="inner")
         async with (
-            Graph(between, simulated(1, "between", world.network)) as graph,
+            Graph(proxy, simulated(1, "between", world.network)) as graph,
             Graph(outer, simulated(1, "outer", world.network)) as outside,
             world.client("other") as others,
         ):
             assert await graph.up(10)
             assert await outside.up(10)
             assert await others.up(10)
-            outer.__dict__["rise"] = heard.append
+            outer.__dict__["rise"] = events.append
             await outer.entrylk(CALL, DOMAIN, ROOT_LOC, b"f", EntryLockCommand.TRY, LockType.WRITE)
             other = client_of(others)
             waiting = other.entrylk(CALL, DOMAIN, ROOT_LOC, None, EntryLockCommand.LOCK, LockType.WRITE)
             await anyio.sleep(1)
-            assert [(each.gfid, each.domain, each.name) for each in heard] == [(ROOT_GFID, DOMAIN, b"f")]
+            assert [(each.gfid, each.domain, each.name) for each in events] == [(ROOT_GFID, DOMAIN, b"f")]
             del outer.__dict__["rise"]
             await outer.entrylk(CALL, DOMAIN, ROOT_LOC, b"f", EntryLockCommand.UNLOCK, LockType.WRITE)
             await waiting
@@ -354,12 +354,12 @@ def test_a_server_in_between_tells_the_client_that_holds_the_lock(backend: str) 
     in_a_world(test, backend)
 
 
-def test_a_server_in_between_withdraws_the_request_of_a_client_that_has_gone(backend: str) -> None:
+def test_proxy_withdraws_lock_request_of_disconnected_client(backend: str) -> None:
     async def test(world: World) -> None:
         inner = Client("inner", remote_host="server", remote_port=PORT, remote_subvolume="brick")
-        between = Server("between", [inner], listen_port=PORT, auth={"inner": "*"})
+        proxy = Server("between", [inner], listen_port=PORT, auth={"inner": "*"})
         outer = Client("outer", remote_host="between", remote_port=PORT, remote_subvolume="inner")
-        async with Graph(between, simulated(1, "between", world.network)) as graph, world.client("other") as others:
+        async with Graph(proxy, simulated(1, "between", world.network)) as graph, world.client("other") as others:
             assert await graph.up(10)
             assert await others.up(10)
             other = client_of(others)
@@ -379,7 +379,7 @@ def test_a_server_in_between_withdraws_the_request_of_a_client_that_has_gone(bac
 
 
 @pytest.mark.parametrize("holds_another", [False, True])
-def test_a_forwarded_lock_request_survives_a_whole_file_unlock_by_its_owner(backend: str, holds_another: bool) -> None:
+def test_forwarded_lock_request_survives_whole_file_unlock_by_its_owner(backend: str, holds_another: bool) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (_, client):
             fd, served = await made(client), Call(client="served", lk_owner=b"owner")

@@ -41,32 +41,32 @@ pytestmark = both_backends
 
 
 @attrs.define(eq=False)
-class Late(Memory):
-    """A brick that is neither up nor down until the test says so."""
+class StartingBrick(Memory):
+    """A brick that is neither up nor down until the test sends the event."""
 
     def notify(self, event: Event) -> None:
         if not isinstance(event, ParentUp):
             super().notify(event)
 
 
-def to(volume: str) -> Client:
+def client_for(volume: str) -> Client:
     return Client("client", remote_host="server", remote_port=PORT, remote_subvolume=volume)
 
 
 @pytest.mark.parametrize("comes", [True, False])
-def test_opening_waits_for_a_volume_that_is_coming_up_at_its_server(backend: str, comes: bool) -> None:
+def test_open_waits_for_served_volume_to_start(backend: str, comes: bool) -> None:
     async def main() -> str:
-        network, brick = SimNetwork(1), Late("brick")
+        network, brick = SimNetwork(1), StartingBrick("brick")
         found = ""
 
-        async def speak() -> None:
+        async def report_state() -> None:
             await anyio.sleep(5)
             brick.rise(ChildUp(brick) if comes else ChildDown(brick, "no disk"))
 
         async with serving(network, brick), anyio.create_task_group() as group:
-            group.start_soon(speak)
+            group.start_soon(report_state)
             try:
-                async with volgraph.open(to("brick"), wait=10, seams=simulated(1, "client", network)) as vol:
+                async with volgraph.open(client_for("brick"), wait=10, seams=simulated(1, "client", network)) as vol:
                     found = str(await vol.listdir("/"))
             except OSError as error:
                 found = str(error)
@@ -77,19 +77,19 @@ def test_opening_waits_for_a_volume_that_is_coming_up_at_its_server(backend: str
     assert ended.value == "[]" if comes else "brick is down on the server" in ended.value
 
 
-def test_an_open_that_times_out_says_that_the_volume_was_coming_up(backend: str) -> None:
+def test_open_timeout_reports_that_volume_is_starting(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)
-        async with serving(network, Late("brick")):
+        async with serving(network, StartingBrick("brick")):
             with fails(errno.ENOTCONN) as caught:
-                async with volgraph.open(to("brick"), wait=10, seams=simulated(1, "client", network)):
+                async with volgraph.open(client_for("brick"), wait=10, seams=simulated(1, "client", network)):
                     pass
             assert "brick is still starting" in str(caught.value)
 
     assert 10 <= run(main, 1, backend).seconds < 11
 
 
-def test_a_client_of_a_volume_further_down_is_told_its_state(backend: str) -> None:
+def test_client_of_nested_export_follows_its_state(backend: str) -> None:
     """The node above that volume may stay up. Then the server gets no event from its child."""
 
     async def main() -> None:
@@ -102,7 +102,7 @@ def test_a_client_of_a_volume_further_down_is_told_its_state(backend: str) -> No
 
         async with (
             serving(network, Steady("top", [brick]), auth={"brick": "*"}),
-            Graph(to("brick"), simulated(1, "client", network)) as graph,
+            Graph(client_for("brick"), simulated(1, "client", network)) as graph,
         ):
             assert await graph.up(10)
             brick.rise(ChildDown(brick, "its disk is gone"))
@@ -114,7 +114,7 @@ def test_a_client_of_a_volume_further_down_is_told_its_state(backend: str) -> No
     run(main, 1, backend)
 
 
-def test_a_server_that_stops_answers_the_calls_under_way(backend: str) -> None:
+def test_stopping_server_completes_calls_in_flight(backend: str) -> None:
     async def main() -> None:
         network, brick = SimNetwork(1), Memory("brick")
         real = brick.writev
@@ -123,7 +123,7 @@ def test_a_server_that_stops_answers_the_calls_under_way(backend: str) -> None:
             await anyio.sleep(2)
             return await real(call, fd, data, offset, flags)
 
-        async with Graph(to("brick"), simulated(1, "client", network)) as graph:
+        async with Graph(client_for("brick"), simulated(1, "client", network)) as graph:
             client = client_of(graph)
             async with serving(network, brick):
                 assert await graph.up(10)
@@ -144,7 +144,7 @@ def test_a_server_that_stops_answers_the_calls_under_way(backend: str) -> None:
     assert run(main, 1, backend).seconds < 10
 
 
-def test_a_server_stops_in_time_though_a_client_waits_for_a_lock(backend: str) -> None:
+def test_waiting_lock_request_does_not_delay_shutdown(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (_, client):
             whole = Flock(LockType.WRITE)

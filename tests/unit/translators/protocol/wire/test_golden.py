@@ -19,7 +19,7 @@ F = Gfid.from_text("a560a070-b7b0-4904-88bb-8dd377180162")
 
 
 def opened(name: str) -> Reader:
-    """A reader that stands behind the record mark."""
+    """Return a reader that is positioned after the record mark."""
     (whole,) = Records().feed(record(name))
     return Reader(whole)
 
@@ -53,32 +53,32 @@ def reply(name: str, fop: str) -> tuple[Any, int, bytes]:
     xid, _, accepted = rpc.parse_reply(reader)
     assert accepted == rpc.Accept.SUCCESS
     procedure = BY_FOP[fop]
-    answer, number = procedure.decode_opened(reader) if procedure.opens else (procedure.decode_reply(reader), 0)
-    body = procedure.encode_reply(answer, number)
-    payload = bytes(answer.data) if procedure.reads else b""
-    return answer, number, rpc.reply(xid, len(body) + len(payload)) + body + payload
+    decoded, number = procedure.decode_opened(reader) if procedure.opens else (procedure.decode_reply(reader), 0)
+    body = procedure.encode_reply(decoded, number)
+    payload = bytes(decoded.data) if procedure.reads else b""
+    return decoded, number, rpc.reply(xid, len(body) + len(payload)) + body + payload
 
 
 @pytest.mark.parametrize("name", RECORDS)
-def test_every_record_is_one_fragment_of_the_length_it_says(name: str) -> None:
+def test_every_golden_record_is_one_complete_fragment(name: str) -> None:
     (whole,) = Records().feed(record(name))
 
     assert bytes(whole) == record(name)[4:]
 
 
-def test_a_dump_call_is_these_bytes() -> None:
+def test_dump_call_matches_recorded_bytes() -> None:
     reader = opened("dump call")
     header = rpc.parse_call(reader)
 
     assert (header.program, header.version, header.procedure) == (rpc.DUMP_PROGRAM, 1, handshake.DUMP)
     assert header.flavour == rpc.AUTH_V2
-    again = rpc.plain_call(
+    encoded = rpc.plain_call(
         header.xid, rpc.DUMP_PROGRAM, 1, handshake.DUMP, handshake.dump_request(), flavour=rpc.AUTH_V2
     )
-    assert again == record("dump call")
+    assert encoded == record("dump call")
 
 
-def test_a_dump_reply_is_these_bytes() -> None:
+def test_dump_reply_matches_recorded_bytes() -> None:
     reader = opened("dump reply")
     xid, _, accepted = rpc.parse_reply(reader)
     programs = handshake.read_dump_reply(reader)
@@ -94,7 +94,7 @@ def test_a_dump_reply_is_these_bytes() -> None:
     assert rpc.reply(xid, len(body)) + body == record("dump reply")
 
 
-def test_a_setvolume_call_is_these_bytes() -> None:
+def test_setvolume_call_matches_recorded_bytes() -> None:
     reader = opened("setvolume call")
     header = rpc.parse_call(reader)
     options = handshake.read_setvolume_request(reader)
@@ -107,11 +107,11 @@ def test_a_setvolume_call_is_these_bytes() -> None:
     assert codecs.old_text(options, "username") is None
     texts = {key: codecs.old_text(options, key) or "" for key in options}
     body = handshake.setvolume_request(texts)
-    again = rpc.plain_call(header.xid, rpc.HANDSHAKE_PROGRAM, rpc.HANDSHAKE_VERSION, handshake.SETVOLUME, body)
-    assert again == record("setvolume call")
+    encoded = rpc.plain_call(header.xid, rpc.HANDSHAKE_PROGRAM, rpc.HANDSHAKE_VERSION, handshake.SETVOLUME, body)
+    assert encoded == record("setvolume call")
 
 
-def test_a_setvolume_reply_is_these_bytes() -> None:
+def test_setvolume_reply_matches_recorded_bytes() -> None:
     reader = opened("setvolume reply")
     xid, _, _ = rpc.parse_reply(reader)
     op_ret, op_errno, options = handshake.read_setvolume_reply(reader)
@@ -123,16 +123,16 @@ def test_a_setvolume_reply_is_these_bytes() -> None:
     assert rpc.reply(xid, len(body)) + body == record("setvolume reply")
 
 
-def test_lookup_of_the_root() -> None:
-    header, call, (loc,), again = request("lookup call", "lookup")
+def test_root_lookup_call_matches_recorded_bytes() -> None:
+    header, call, (loc,), encoded = request("lookup call", "lookup")
 
     assert (header.xid, call.uid, call.gid, call.pid) == (4, 0, 0, 0x1FC3)
     assert call.lk_owner == bytes.fromhex("c31f0000") == rpc.lock_owner(Call(pid=0x1FC3))
     assert loc == Loc(ROOT_GFID)
-    assert again == record("lookup call")
+    assert encoded == record("lookup call")
 
 
-def test_gfid_req_keeps_its_type() -> None:
+def test_gfid_req_is_decoded_as_gfid() -> None:
     reader = opened("lookup call")
     rpc.parse_call(reader)
     values = BY_FOP["lookup"].decode_request(reader)
@@ -141,85 +141,85 @@ def test_gfid_req_keeps_its_type() -> None:
     assert isinstance(values[-1]["gfid-req"], Gfid)
 
 
-def test_a_lookup_reply_is_these_bytes() -> None:
-    answer, _, again = reply("lookup reply", "lookup")
+def test_lookup_reply_matches_recorded_bytes() -> None:
+    decoded, _, encoded = reply("lookup reply", "lookup")
 
-    assert isinstance(answer, LookedUp)
-    assert answer.iatt.gfid == ROOT_GFID
-    assert answer.iatt.mode == stat.S_IFDIR | 0o755
-    assert (answer.iatt.nlink, answer.iatt.size, answer.iatt.blksize, answer.iatt.blocks) == (3, 4096, 4096, 8)
-    assert answer.iatt.mtime_ns == 0x6B02D632 * 10**9 + 0x0118C967
-    assert answer.postparent is None
-    assert answer.xdata == {}
-    assert again == record("lookup reply")
+    assert isinstance(decoded, LookedUp)
+    assert decoded.iatt.gfid == ROOT_GFID
+    assert decoded.iatt.mode == stat.S_IFDIR | 0o755
+    assert (decoded.iatt.nlink, decoded.iatt.size, decoded.iatt.blksize, decoded.iatt.blocks) == (3, 4096, 4096, 8)
+    assert decoded.iatt.mtime_ns == 0x6B02D632 * 10**9 + 0x0118C967
+    assert decoded.postparent is None
+    assert decoded.xdata == {}
+    assert encoded == record("lookup reply")
 
 
-def test_a_create_and_its_reply_are_these_bytes() -> None:
-    header, _, (loc, flags, mode, umask), again = request("create call", "create")
+def test_create_call_and_reply_match_recorded_bytes() -> None:
+    header, _, (loc, flags, mode, umask), encoded = request("create call", "create")
 
     assert header.procedure == 23
     assert loc == Loc(parent=D, name=b"f")
     assert (flags, mode, umask) == (0o1101, 0o100644, 0)
-    assert again == record("create call")
+    assert encoded == record("create call")
 
-    answer, number, again = reply("create reply", "create")
-    assert isinstance(answer, Made)
+    decoded, number, encoded = reply("create reply", "create")
+    assert isinstance(decoded, Made)
     assert number == 0
-    assert (answer.iatt.gfid, answer.iatt.size, answer.iatt.nlink) == (F, 0, 1)
-    assert answer.preparent is not None
-    assert answer.postparent is not None
-    assert answer.preparent.gfid == answer.postparent.gfid == D
-    assert answer.preparent.mtime_ns < answer.postparent.mtime_ns
-    assert answer.xdata == {"gfid-req": F}
-    assert again == record("create reply")
+    assert (decoded.iatt.gfid, decoded.iatt.size, decoded.iatt.nlink) == (F, 0, 1)
+    assert decoded.preparent is not None
+    assert decoded.postparent is not None
+    assert decoded.preparent.gfid == decoded.postparent.gfid == D
+    assert decoded.preparent.mtime_ns < decoded.postparent.mtime_ns
+    assert decoded.xdata == {"gfid-req": F}
+    assert encoded == record("create reply")
 
 
-def test_a_write_call_is_these_bytes() -> None:
-    _, _, (fd, data, offset, flags), again = request("write call", "writev")
+def test_write_call_matches_recorded_bytes() -> None:
+    _, _, (fd, data, offset, flags), encoded = request("write call", "writev")
 
     assert (fd.gfid, bytes(data), offset, flags) == (F, b"hello gluster", 0, 0o100001)
-    assert again == record("write call")
+    assert encoded == record("write call")
 
 
-def test_a_read_and_its_reply_are_these_bytes() -> None:
-    _, _, (fd, size, offset, flags), again = request("read call", "readv")
+def test_read_call_and_reply_match_recorded_bytes() -> None:
+    _, _, (fd, size, offset, flags), encoded = request("read call", "readv")
 
     assert (fd.gfid, size, offset, flags) == (F, 4096, 0, 0o100000)
-    assert again == record("read call")
+    assert encoded == record("read call")
 
-    answer, _, again = reply("read reply", "readv")
-    assert isinstance(answer, Data)
-    assert bytes(answer.data) == b"hello gluster"
-    assert answer.end
-    assert answer.iatt is not None
-    assert answer.iatt.size == 13
-    assert again == record("read reply")
+    decoded, _, encoded = reply("read reply", "readv")
+    assert isinstance(decoded, Data)
+    assert bytes(decoded.data) == b"hello gluster"
+    assert decoded.end
+    assert decoded.iatt is not None
+    assert decoded.iatt.size == 13
+    assert encoded == record("read reply")
 
 
-def test_a_readdirp_and_its_reply_are_these_bytes() -> None:
-    _, _, (fd, size, offset), again = request("readdirp call", "readdirp")
+def test_readdirp_call_and_reply_match_recorded_bytes() -> None:
+    _, _, (fd, size, offset), encoded = request("readdirp call", "readdirp")
 
     assert (fd.gfid, size, offset) == (D, 131072, 0)
-    assert again == record("readdirp call")
+    assert encoded == record("readdirp call")
 
-    answer, _, again = reply("readdirp reply", "readdirp")
-    assert isinstance(answer, Entries)
-    assert [entry.name for entry in answer.entries] == [b".", b"f", b".."]
-    assert answer.end
-    f = answer.entries[1]
+    decoded, _, encoded = reply("readdirp reply", "readdirp")
+    assert isinstance(decoded, Entries)
+    assert [entry.name for entry in decoded.entries] == [b".", b"f", b".."]
+    assert decoded.end
+    f = decoded.entries[1]
     assert f.iatt is not None
     assert (f.gfid, f.iatt.size, f.kind, f.offset) == (F, 13, 8, 0x583A64D73040BA1E)
-    assert again == record("readdirp reply")
+    assert encoded == record("readdirp reply")
 
 
-def test_readdirp_at_the_end() -> None:
-    answer, _, again = reply("readdirp reply at the end", "readdirp")
+def test_final_readdirp_reply_matches_recorded_bytes() -> None:
+    decoded, _, encoded = reply("readdirp reply at the end", "readdirp")
 
-    assert answer == Entries([], end=True)
-    assert again == record("readdirp reply at the end")
+    assert decoded == Entries([], end=True)
+    assert encoded == record("readdirp reply at the end")
 
 
-def test_a_failed_lookup_is_a_whole_reply_of_zeros() -> None:
+def test_lookup_failure_matches_recorded_bytes() -> None:
     reader = opened("lookup failure")
     xid, _, _ = rpc.parse_reply(reader)
 
@@ -237,7 +237,7 @@ def test_failed_replies_have_the_length_that_clients_rely_on() -> None:
 @pytest.mark.parametrize(
     ("device", "halves"), [(0, 0), (os.makedev(1, 3), 0x1_0000_0003), (os.makedev(300, 70000), 0x12C_0001_1170)]
 )
-def test_a_device_is_two_halves_on_the_wire(device: int, halves: int) -> None:
+def test_device_number_is_encoded_as_major_and_minor(device: int, halves: int) -> None:
     """As a GlusterFS brick sends it."""
     sent = Iatt(F, Stat(st_mode=stat.S_IFBLK | 0o600, st_rdev=device))
 
@@ -245,7 +245,7 @@ def test_a_device_is_two_halves_on_the_wire(device: int, halves: int) -> None:
     assert codecs.unpack(codecs.pack(sent)).rdev == device
 
 
-def test_an_iatt_that_is_not_known_is_zeros() -> None:
+def test_absent_iatt_is_encoded_as_zeros() -> None:
     assert BY_FOP["unlink"].encode_failure(errno.EIO)[-296:] == bytes(296)
 
 

@@ -1,4 +1,4 @@
-"""The buffer of a long record serves the next one, but never while a caller holds it."""
+"""The buffer of a long record is reused, but never while a caller holds it."""
 
 import random
 
@@ -11,19 +11,19 @@ def received(records, body, piece=50_000):
     return record
 
 
-def test_each_record_keeps_its_own_bytes():
-    chance, records, kept = random.Random(1), Records(), []
+def test_retained_record_is_not_overwritten_by_buffer_reuse():
+    rng, records, kept = random.Random(1), Records(), []
     for _ in range(100):
-        body = chance.randbytes(chance.choice((10, REUSED_MIN, 200_000, 300_000, REUSED_MAX)) + chance.randrange(9))
+        body = rng.randbytes(rng.choice((10, REUSED_MIN, 200_000, 300_000, REUSED_MAX)) + rng.randrange(9))
         record = received(records, body)
         assert bytes(record) == body
-        if chance.random() < 0.3:
+        if rng.random() < 0.3:
             kept.append((record[4:], body[4:]))
         del record
     assert all(bytes(part) == body for part, body in kept)
 
 
-def test_a_free_buffer_is_used_again_but_not_for_a_short_record():
+def test_free_buffer_is_reused_only_for_long_records():
     records = Records()
     received(records, bytes(1_000_000))
     assert len(received(records, bytes(60_000)).obj) == 60_000

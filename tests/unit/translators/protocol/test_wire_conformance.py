@@ -1,4 +1,4 @@
-"""A brick keeps every contract over the wire, too."""
+"""A brick behind a client and a server conforms like a local one."""
 
 import pytest
 
@@ -14,11 +14,11 @@ pytestmark = pytest.mark.anyio
 
 
 @pytest.mark.parametrize("contract", contracts(), ids=str)
-async def test_a_brick_over_the_wire_keeps(contract: Contract) -> None:
+async def test_served_brick_satisfies_contract(contract: Contract) -> None:
     await contract.prove(wired(Memory("brick")))
 
 
-async def test_a_page_too_small_for_the_next_name_is_not_the_end() -> None:
+async def test_undersized_readdirp_page_still_returns_next_entry() -> None:
     brick = Memory("m")
     async with Graph(wired(ExactPages("brick", [brick]))) as graph:
         assert await graph.up(5)
@@ -28,9 +28,8 @@ async def test_a_page_too_small_for_the_next_name_is_not_the_end() -> None:
         assert [entry.name for entry in (await graph.top.readdirp(call, fd, 100, 0)).entries] == [b"d"]
 
 
-async def test_each_part_of_a_listing_tells_the_attributes_of_now() -> None:
-    """A mount hands them to the kernel. With older ones a program would read no more of a file than it had before the
-    last write."""
+async def test_each_readdirp_page_has_current_attributes() -> None:
+    """A mount passes them to the kernel, where a stale size would cut reads short."""
     async with Graph(wired(Memory("brick"))) as graph:
         assert await graph.up(5)
         volume, fd = Volume(graph), Fd(ROOT_GFID, is_dir=True)

@@ -1,4 +1,4 @@
-"""A child may read or write only a part of what it is asked, if it says so. Its callers must ask for the rest."""
+"""A child may return a short read or write. Its callers must request the remainder."""
 
 import errno
 import random
@@ -16,7 +16,7 @@ from volgraph.translators.common.cluster import range_checksums
 
 pytestmark = pytest.mark.anyio
 
-MOST = 3000
+IO_MAX = 3000
 TEXT = random.Random(0).randbytes(20_000)
 
 
@@ -31,35 +31,35 @@ class Plain(Translator):
 
 class ShortReads(Translator):
     async def readv(self, call, fd, size, offset, flags=0):
-        return await self.child.readv(call, fd, min(size, MOST), offset, flags)
+        return await self.child.readv(call, fd, min(size, IO_MAX), offset, flags)
 
 
-class Short(ShortReads):
+class ShortIO(ShortReads):
     async def writev(self, call, fd, data, offset, flags=0):
-        return await self.child.writev(call, fd, data[:MOST], offset, flags)
+        return await self.child.writev(call, fd, data[:IO_MAX], offset, flags)
 
 
-class Filling(Short):
-    """As a disk that fills up: it takes a part, and refuses the rest."""
+class FillsUp(ShortIO):
+    """Accepts the first part of a file, then fails with ENOSPC."""
 
     async def writev(self, call, fd, data, offset, flags=0):
-        if offset >= MOST:
+        if offset >= IO_MAX:
             raise fail(errno.ENOSPC, self.name)
         return await super().writev(call, fd, data, offset, flags)
 
 
-class Stuck(Short):
-    """Takes no byte behind the first part, and names no error."""
+class WritesNothing(ShortIO):
+    """Accepts the first part of a file, then writes zero bytes without an error."""
 
     async def writev(self, call, fd, data, offset, flags=0):
-        return Written(0) if offset >= MOST else await super().writev(call, fd, data, offset, flags)
+        return Written(0) if offset >= IO_MAX else await super().writev(call, fd, data, offset, flags)
 
 
 class EndsEarly(Translator):
-    """Says that each file ends after the first part."""
+    """Reports end of file with every short read."""
 
     async def readv(self, call, fd, size, offset, flags=0):
-        return Data((await self.child.readv(call, fd, min(size, MOST), offset, flags)).data, end=True)
+        return Data((await self.child.readv(call, fd, min(size, IO_MAX), offset, flags)).data, end=True)
 
 
 class CutOff(Translator):
@@ -67,7 +67,7 @@ class CutOff(Translator):
 
     async def readv(self, call, fd, size, offset, flags=0):
         data = (await self.child.readv(call, fd, size, offset, flags)).data
-        return Data(data[: max(0, MOST - offset)], end=True)
+        return Data(data[: max(0, IO_MAX - offset)], end=True)
 
 
 def pool(source: type[Translator], target: type[Translator]) -> Unify:
@@ -76,12 +76,12 @@ def pool(source: type[Translator], target: type[Translator]) -> Unify:
 
 
 def held(top: Translator) -> list[bytes | None]:
-    """By disk, the contents of the file."""
+    """Return the contents of the file on each brick."""
     return [getattr(child.child.store.image().get("/f"), "content", None) for child in top.children]
 
 
-@pytest.mark.parametrize(("source", "target"), [(EndsEarly, Plain), (Short, Plain), (Plain, Short)])
-async def test_a_drain_moves_all_bytes(source, target) -> None:
+@pytest.mark.parametrize(("source", "target"), [(EndsEarly, Plain), (ShortIO, Plain), (Plain, ShortIO)])
+async def test_drain_moves_whole_file_despite_short_io(source, target) -> None:
     top = pool(source, target)
     async with volgraph.open(top) as vol:
         top._scheduler.turn = 0
@@ -91,8 +91,8 @@ async def test_a_drain_moves_all_bytes(source, target) -> None:
         assert held(top) == [None, TEXT]
 
 
-@pytest.mark.parametrize(("source", "target"), [(Plain, Filling), (Plain, Stuck), (CutOff, Plain)])
-async def test_a_file_stays_if_not_all_of_it_arrives(source, target) -> None:
+@pytest.mark.parametrize(("source", "target"), [(Plain, FillsUp), (Plain, WritesNothing), (CutOff, Plain)])
+async def test_drain_keeps_source_if_copy_is_incomplete(source, target) -> None:
     top = pool(source, target)
     async with volgraph.open(top) as vol:
         top._scheduler.turn = 0
@@ -109,46 +109,46 @@ async def put(node: Translator, data: bytes) -> Fd:
 
 
 @pytest.mark.parametrize("other", [TEXT, TEXT[:-1] + b"?"], ids=["equal", "the last byte differs"])
-async def test_files_on_two_disks_are_compared_in_full(other: bytes) -> None:
-    top = pool(Short, Plain)
+async def test_file_comparison_covers_all_bytes_despite_short_reads(other: bytes) -> None:
+    top = pool(ShortIO, Plain)
     async with Graph(top):
         a, b = top.children
         fd, _ = await put(a.child, TEXT), await put(b, other)
         assert await have_same_bytes(top.members, a, fd.gfid, b, fd.gfid) == (other == TEXT)
 
 
-async def test_a_checksum_that_is_made_of_reads_covers_its_range() -> None:
-    a, b = Short("a", [Memory("disk-a")]), Fips("b", [Memory("disk-b")])
+async def test_range_checksum_is_complete_despite_short_reads() -> None:
+    a, b = ShortIO("a", [Memory("disk-a")]), Fips("b", [Memory("disk-b")])
     async with Graph(Afr("mirror", [a, b])):
         fd, _ = await put(a.child, TEXT), await put(b, TEXT)
         one, other = await range_checksums([a, b], Call(), fd, 0, len(TEXT))
         assert one == other
 
 
-@pytest.mark.parametrize("below", [ShortReads, Short])
-async def test_a_file_in_blocks_gets_no_zeros_for_the_rest(below) -> None:
+@pytest.mark.parametrize("below", [ShortReads, ShortIO])
+async def test_sharded_file_is_intact_despite_short_io(below) -> None:
     async with volgraph.open(Shard("shard", [below("short", [Memory("disk")])], shard_block_size=8192)) as vol:
         await vol.write_bytes("/f", TEXT)
         assert await vol.read_bytes("/f") == TEXT
 
 
 @pytest.mark.parametrize("short", ["a", "b", "ab"])
-async def test_a_mirror_ends_with_whole_copies(short: str) -> None:
-    copies = [(Short if name in short else Plain)(name, [Memory(f"disk-{name}")]) for name in "ab"]
-    async with volgraph.open(top := Afr("mirror", copies)) as vol:
+async def test_replicas_are_complete_despite_short_io(short: str) -> None:
+    replicas = [(ShortIO if name in short else Plain)(name, [Memory(f"disk-{name}")]) for name in "ab"]
+    async with volgraph.open(top := Afr("mirror", replicas)) as vol:
         await vol.write_bytes("/f", TEXT)
         assert await vol.read_bytes("/f") == TEXT
         assert (await vol.heal()).clean
         assert held(top) == [TEXT, TEXT]
 
 
-class Tiny(Translator):
+class TinyWrites(Translator):
     async def writev(self, call, fd, data, offset, flags=0):
         return await self.child.writev(call, fd, data[:16], offset, flags)
 
 
-async def test_a_heal_rewrites_a_copy_and_keeps_its_version_in_very_many_writes() -> None:
-    a, b = Plain("a", [Memory("disk-a")]), Tiny("b", [Memory("disk-b")])
+async def test_split_brain_resolution_keeps_both_versions_despite_tiny_writes() -> None:
+    a, b = Plain("a", [Memory("disk-a")]), TinyWrites("b", [Memory("disk-b")])
     async with volgraph.open(top := Afr("mirror", [a, b])) as vol:
         await vol.write_bytes("/f", b"")
         fd = Fd(a.child.store.image()["/f"].gfid)
@@ -160,11 +160,11 @@ async def test_a_heal_rewrites_a_copy_and_keeps_its_version_in_very_many_writes(
         assert {await vol.read_bytes(f"/{name}") for name in await vol.listdir("/")} == {TEXT, TEXT[::-1]}
 
 
-@pytest.mark.parametrize(("below", "error"), [(Filling, "ENOSPC"), (Stuck, "EIO")])
-async def test_a_mount_refuses_pages_from_the_cache_of_which_a_part_is_written(below, error: str) -> None:
+@pytest.mark.parametrize(("below", "error"), [(FillsUp, "ENOSPC"), (WritesNothing, "EIO")])
+async def test_mount_fails_partly_written_page_cache_writeback(below, error: str) -> None:
     async with fake_kernel(below("below", [Memory("disk")])) as mount:
         _, file = await mount.made("f")
-        assert await mount.write(file, TEXT) == MOST  # a program sends the rest again
+        assert await mount.write(file, TEXT) == IO_MAX  # an application retries the remainder
         how = abi.IO.pack(file, 0, len(TEXT), abi.WRITE_FROM_CACHE, 0, 0, 0)
         with pytest.raises(Refused, match=error):
             await mount.ask(abi.Request.WRITE, how + TEXT)

@@ -1,4 +1,4 @@
-"""A spec can be linked, and so checked, anywhere: no disk is looked at before the graph starts."""
+"""A spec can be linked and checked on any machine: there is no disk access before the graph starts."""
 
 from typing import Any
 
@@ -37,10 +37,10 @@ def no_disk(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("no_disk")
-def test_a_spec_is_linked_without_a_look_at_the_disk() -> None:
+def test_linking_spec_does_not_access_disk() -> None:
     assert [node.name for node in link(parse(SPEC)).nodes] == ["a", "b", "mirror"]
 
 
 @pytest.mark.usefixtures("no_disk")
-def test_a_stack_built_in_python_is_made_a_graph_without_a_look_at_the_disk() -> None:
+def test_constructing_graph_does_not_access_disk() -> None:
     Graph(Afr("mirror", [Posix("a", directory="/srv/a"), Posix("b", directory="/srv/b")]))
