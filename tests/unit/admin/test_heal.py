@@ -1,84 +1,57 @@
 """`heal`, `pending` and `status` of a volume report the paths that a replica missed."""
 
 import errno
-from collections.abc import Awaitable, Callable
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any
 
 import anyio
 import anyio.lowlevel
-import attrs
 import pytest
 
 import volgraph
-from volgraph import Translator, Volume, fail
+from volgraph import Translator, Volume
 from volgraph.admin import admin_of
-from volgraph.graph import ChildDown, ChildUp
+from volgraph.testing import FaultInjector
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.cluster.afr.heal import runner
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = pytest.mark.anyio
 
-R = TypeVar("R")
-P = ParamSpec("P")
+
+async def release_eager_locks(vol: Volume) -> None:
+    """Finish delayed post-ops, so that a replica that goes offline next has no dirty flag."""
+    for afr in reversed(vol.graph.find(Afr)):
+        await afr.rest()
 
 
-@attrs.define(eq=False)
-class Switch(Translator):
-    """Cuts its child off, and puts it back. As with a connection, what was locked over it is given back."""
-
-    off: bool = attrs.field(default=False, init=False)
-    _clients: set[str] = attrs.field(factory=set, init=False)
-
-    async def rested(self) -> None:
-        """When nothing is kept for changes to come: what goes now leaves no mark of a change that may be under way."""
-        for afr in reversed(self.graph.find(Afr)):
-            await afr.rest()
-
-    def turn(self, off: bool) -> None:
-        self.off = off
-        for client in sorted(self._clients) if off else ():
-            self.child.disconnect(client)
-        self.rise(ChildDown(self, "switched off") if off else ChildUp(self))
-
-    def relay(
-        self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
-    ) -> Awaitable[R]:
-        if self.off:
-            raise fail(errno.ENOTCONN, self.name)
-        call: Any = args[0]
-        self._clients.add(call.client)
-        return super().relay(fop, *args, **kwargs)
-
-
-def switched(name: str) -> Switch:
-    return Switch(name, (Memory(f"{name}-brick"),))
+def new_replica(name: str) -> FaultInjector:
+    return FaultInjector(name, (Memory(f"{name}-brick"),))
 
 
 def without_healer(name: str, *children: Translator) -> Afr:
     return Afr(name, children, self_heal_daemon=False)
 
 
-async def change_without(vol: Volume, switch: Switch) -> None:
+async def change_without(vol: Volume, replica: FaultInjector) -> None:
     """Write, create and remove entries while one brick is offline."""
     await vol.makedirs("/d/gone")
     await vol.write_bytes("/d/kept", b"old")
-    await switch.rested()
-    switch.turn(off=True)
+    await release_eager_locks(vol)
+    replica.go_down()
     await vol.write_bytes("/d/kept", b"new")
     await vol.write_bytes("/d/more", b"more")
     await vol.rmdir("/d/gone")
-    switch.turn(off=False)
+    replica.come_up()
 
 
 async def test_missed_changes_are_listed_by_path_then_healed(anyio_backend: str) -> None:
-    a, b = switched("a"), switched("b")
+    a, b = new_replica("a"), new_replica("b")
     async with volgraph.open(without_healer("m", a, b)) as vol:
         await change_without(vol, b)
         pending = await vol.pending()
         status = vol.status()
         healed = await vol.heal()
-        a.turn(off=True)  # from here on only the healed brick is online
+        a.go_down()  # from here on only the healed brick is online
         on_b = {path: await vol.read_bytes(path) for path in ("/d/kept", "/d/more")}
         names = sorted(await vol.listdir("/d"))
 
@@ -92,15 +65,15 @@ async def test_missed_changes_are_listed_by_path_then_healed(anyio_backend: str)
 
 
 async def test_healing_one_path_leaves_the_others_pending(anyio_backend: str) -> None:
-    a, b = switched("a"), switched("b")
+    a, b = new_replica("a"), new_replica("b")
     async with volgraph.open(without_healer("m", a, b)) as vol:
         for path in ("/one", "/two"):
             await vol.write_bytes(path, b"old")
-        await b.rested()
-        b.turn(off=True)
+        await release_eager_locks(vol)
+        b.go_down()
         for path in ("/one", "/two"):
             await vol.write_bytes(path, b"new")
-        b.turn(off=False)
+        b.come_up()
         await vol.heal("/one")
         pending = await vol.pending()
 
@@ -108,10 +81,10 @@ async def test_healing_one_path_leaves_the_others_pending(anyio_backend: str) ->
 
 
 async def test_changes_stay_pending_while_replica_is_offline(anyio_backend: str) -> None:
-    a, b = switched("a"), switched("b")
+    a, b = new_replica("a"), new_replica("b")
     async with volgraph.open(without_healer("m", a, b)) as vol:
         await change_without(vol, b)
-        b.turn(off=True)
+        b.go_down()
         report = await vol.heal()
 
     assert not report.clean
@@ -119,28 +92,31 @@ async def test_changes_stay_pending_while_replica_is_offline(anyio_backend: str)
 
 
 async def test_nested_mirrors_are_healed_at_every_level(anyio_backend: str) -> None:
-    switches = [switched(name) for name in "abcd"]
-    a, b, c, d = switches
+    replicas = [new_replica(name) for name in "abcd"]
+    a, b, c, d = replicas
     left, right = without_healer("left", a, b), without_healer("right", c, d)
     top = Afr("top", (left, right), self_heal_daemon=False, known_children=False)
     async with volgraph.open(top) as vol:
         await vol.write_bytes("/f", b"old")
-        b.turn(off=True)
+        b.go_down()
         await vol.write_bytes("/f", b"newer")
-        for switch in (c, d):
-            switch.turn(off=True)
+        for replica in (c, d):
+            replica.go_down()
         await vol.write_bytes("/f", b"newest")
-        for switch in (b, c, d):
-            switch.turn(off=False)
+        for replica in (b, c, d):
+            replica.come_up()
         report = await vol.heal()
-        replicas = []
-        for kept in switches:
-            for switch in switches:
-                switch.turn(off=switch is not kept)
-            replicas.append(await vol.read_bytes("/f"))
+        contents = []
+        for kept in replicas:
+            for replica in replicas:
+                if replica is kept:
+                    replica.come_up()
+                else:
+                    replica.go_down()
+            contents.append(await vol.read_bytes("/f"))
 
     assert report.clean
-    assert replicas == [b"newest"] * 4
+    assert contents == [b"newest"] * 4
 
 
 async def test_volume_without_replication_has_nothing_to_heal(anyio_backend: str) -> None:
@@ -151,21 +127,21 @@ async def test_volume_without_replication_has_nothing_to_heal(anyio_backend: str
 
 
 async def test_heal_progress_reports_each_path_incrementally() -> None:
-    switches = [switched(name) for name in "ab"]
-    async with volgraph.open(without_healer("m", *switches)) as vol:
-        await switches[1].rested()
-        switches[1].turn(off=True)
+    replicas = [new_replica(name) for name in "ab"]
+    async with volgraph.open(without_healer("m", *replicas)) as vol:
+        await release_eager_locks(vol)
+        replicas[1].go_down()
         await vol.makedirs("/d/e")
         for name in ("x", "y", "z"):
             await vol.write_bytes(f"/d/e/{name}", b"missed")
         await vol.write_bytes("/top", b"missed")
-        await switches[0].rested()
-        switches[1].turn(off=False)
+        await release_eager_locks(vol)
+        replicas[1].come_up()
         reported = list[tuple[bytes | None, bool]]()
 
         def progress(report: Any) -> None:
             reported.extend(
-                (item.path, switches[1].child.image() == switches[0].child.image()) for item in report.items
+                (item.path, replicas[1].child.image() == replicas[0].child.image()) for item in report.items
             )
 
         report = await vol.heal(progress=progress)
@@ -177,15 +153,15 @@ async def test_heal_progress_reports_each_path_incrementally() -> None:
 
 @pytest.mark.both_loops
 async def test_heal_report_includes_concurrent_background_heals(anyio_backend: str) -> None:
-    a, b = switched("a"), switched("b")
+    a, b = new_replica("a"), new_replica("b")
     top = Afr("m", (a, b))
     async with volgraph.open(top) as vol:
         await vol.write_bytes("/0", b"text")
-        await b.rested()
-        b.turn(off=True)
+        await release_eager_locks(vol)
+        b.go_down()
         for number in range(20):
             await vol.write_bytes(f"/{number}", b"new text")
-        b.turn(off=False)
+        b.come_up()
         while top.crawler.heal_progress is None:
             await anyio.lowlevel.checkpoint()
         report = await vol.heal()
@@ -218,8 +194,8 @@ async def test_heal_report_includes_background_heal_of_accepted_replica() -> Non
 
 
 async def test_status_and_heal_report_have_short_reprs(anyio_backend: str) -> None:
-    async with volgraph.open(Afr("mirror", [Memory("a"), Switch("far", (Memory("b"),))])) as vol:
-        vol.graph.node("far").turn(True)
+    async with volgraph.open(Afr("mirror", [Memory("a"), FaultInjector("far", (Memory("b"),))])) as vol:
+        vol.graph.node("far").go_down()
         status, report = vol.status(), await vol.heal()
 
     assert repr(status) == "<mirror up: a up, far down (b up)>"

@@ -9,9 +9,10 @@ import attrs
 import pytest
 
 import volgraph
-from volgraph import Call, Loc, Translator, Volume, fail
+from volgraph import Call, Loc, Translator, Volume, fail, testing
 from volgraph.errors import TRIES_MAX
-from volgraph.graph import ChildDown, Entries, Fd, LookedUp, Removed
+from volgraph.graph import ChildDown, Entries, Fd, LookedUp
+from volgraph.testing import FaultInjector
 from volgraph.translators import Afr, Memory, Posix
 
 pytestmark = pytest.mark.anyio
@@ -208,40 +209,40 @@ async def test_exists_returns_false_for_missing_but_raises_enametoolong(scratch:
     assert caught.value.errno == errno.ENAMETOOLONG
 
 
-@attrs.define(eq=False)
-class Stale(Translator):
-    """Fails the first `times` unlinks with ESTALE."""
+def stale_unlinks(times: int) -> FaultInjector:
+    """Return a brick whose first `times` unlinks fail with ESTALE."""
 
-    times: int = attrs.field(default=1, kw_only=True)
-    seen: int = attrs.field(default=0, init=False)
+    def decide(moment):
+        return testing.failing(errno.ESTALE) if moment.fop == "unlink" and unlink_count(top) <= times else testing.OK
 
-    async def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
-        self.seen += 1
-        if self.seen <= self.times:
-            raise fail(errno.ESTALE, "gone")
-        return await self.child.unlink(call, loc, xflags)
+    top = FaultInjector("gone", [Memory("m")], decide=decide)
+    return top
+
+
+def unlink_count(injector: FaultInjector) -> int:
+    return sum(moment.fop == "unlink" for moment in injector.moments)
 
 
 @pytest.mark.parametrize("times", [1, TRIES_MAX - 1])
 async def test_operation_is_retried_after_estale(anyio_backend: str, times: int) -> None:
-    top = Stale("stale", (Memory("m"),), times=times)
+    top = stale_unlinks(times)
     async with volgraph.open(top) as vol:
         await vol.write_bytes("/f", b"")
         await vol.unlink("/f")
 
         assert await vol.listdir("/") == []
-        assert top.seen == times + 1
+        assert unlink_count(top) == times + 1
 
 
 async def test_persistent_estale_is_raised_with_path(anyio_backend: str) -> None:
-    top = Stale("stale", (Memory("m"),), times=TRIES_MAX)
+    top = stale_unlinks(TRIES_MAX)
     async with volgraph.open(top) as vol:
         await vol.write_bytes("/f", b"")
         with pytest.raises(OSError) as caught:
             await vol.unlink("/f")
 
     assert (caught.value.errno, caught.value.filename, caught.value.__notes__) == (errno.ESTALE, "/f", ["from gone"])
-    assert top.seen == TRIES_MAX
+    assert unlink_count(top) == TRIES_MAX
 
 
 @attrs.define(eq=False)

@@ -5,7 +5,6 @@ import os
 import random
 
 import anyio
-import attrs
 import pytest
 
 import volgraph
@@ -181,18 +180,17 @@ async def test_trash_directory_is_hidden_and_removals_inside_are_final():
         assert await kept(vol) == [("/later", b"")]
 
 
-@attrs.define(eq=False)
-class Refusing(Translator):
-    errors: dict = attrs.field(factory=dict, kw_only=True)
+def failing_brick(errors):
+    """Return a brick on which each fop that is currently in `errors` fails with the errno given there."""
 
-    def relay(self, fop, *args):
-        if fop.__name__ in self.errors:
-            raise fail(self.errors[fop.__name__])
-        return super().relay(fop, *args)
+    def decide(moment):
+        return testing.failing(errors[moment.fop]) if moment.fop in errors else testing.OK
+
+    return testing.FaultInjector("faults", [Memory("brick")], decide=decide)
 
 
 async def test_without_hard_links_a_replaced_file_is_copied():
-    async with opened(Refusing("no", [Memory("brick")], errors={"link": errno.EOPNOTSUPP})) as vol:
+    async with opened(failing_brick({"link": errno.EOPNOTSUPP})) as vol:
         await vol.write_bytes("/f", b"old")
         await replace(vol, "/f")
 
@@ -201,7 +199,7 @@ async def test_without_hard_links_a_replaced_file_is_copied():
 
 @pytest.mark.parametrize("loss", LOSSES)
 async def test_change_is_refused_if_trash_fails(loss):
-    async with opened(Refusing("no", [Memory("brick")], errors={"mkdir": errno.EIO})) as vol:
+    async with opened(failing_brick({"mkdir": errno.EIO})) as vol:
         await vol.write_bytes("/f", b"old")
         with pytest.raises(OSError, match="Input/output"):
             await LOSSES[loss](vol, "/f")
@@ -210,7 +208,7 @@ async def test_change_is_refused_if_trash_fails(loss):
 
 
 async def test_file_that_cannot_be_read_can_be_overwritten(caplog):
-    async with opened(Refusing("no", [Memory("brick")], errors={"readv": errno.EBADMSG})) as vol:
+    async with opened(failing_brick({"readv": errno.EBADMSG})) as vol:
         await vol.write_bytes("/f", b"damaged")
         await vol.write_bytes("/f", b"new")
 
@@ -435,9 +433,10 @@ async def test_trash_is_purged_before_smaller_replica_fills():
 
 @pytest.mark.parametrize("errors", [{"rename": errno.EIO}, {"link": errno.EOPNOTSUPP}, {"link": errno.ENOSPC}])
 async def test_removed_file_is_linked_or_else_moved_but_not_copied(errors):
-    async with opened(below := Refusing("below", [Memory("brick")])) as vol:
+    injected = {}
+    async with opened(failing_brick(injected)) as vol:
         await vol.write_bytes("/f", b"x")
-        below.errors.update(errors, writev=errno.EIO)
+        injected.update(errors, writev=errno.EIO)
         await vol.unlink("/f")
 
         assert (await tree(vol), await kept(vol)) == ({}, [("/f", b"x")])
@@ -459,7 +458,7 @@ async def test_refused_unlink_leaves_no_link_in_the_trash():
 
 
 async def test_rm_works_if_the_trash_cannot_grow(caplog):
-    async with opened(Refusing("full", [Memory("brick")], errors={"mkdir": errno.ENOSPC})) as vol:
+    async with opened(failing_brick({"mkdir": errno.ENOSPC})) as vol:
         await vol.write_bytes("/f", b"x")
         await vol.unlink("/f")
 
@@ -469,13 +468,13 @@ async def test_rm_works_if_the_trash_cannot_grow(caplog):
 
 @pytest.mark.parametrize("failing", ["link rename", "mkdir"])
 async def test_restore_reports_file_that_full_volume_could_not_keep(failing):
-    full = Refusing("full", [Memory("brick")])
-    async with opened(full) as vol:
+    injected = {}
+    async with opened(failing_brick(injected)) as vol:
         await vol.mkdir("/d")
         await vol.write_bytes("/d/f", b"x")
-        full.errors.update(dict.fromkeys(failing.split(), errno.ENOSPC))
+        injected.update(dict.fromkeys(failing.split(), errno.ENOSPC))
         await vol.unlink("/d/f")
-        full.errors.clear()
+        injected.clear()
         await vol.rmdir("/d")
 
         with pytest.raises(FileNotFoundError, match="/d/f"):
