@@ -22,14 +22,14 @@ import pytest
 
 from tests.support.kit import programs, recipes
 from tests.support.paths import ROOT
-from volgraph.testing import Broken, survives
+from volgraph.testing import CheckFailed, check_crash_safety
 from volgraph.testing.crash import interception
 from volgraph.testing.crash.calls import WATCHED
 
 
 def failure_of(work, check, **options):
-    with pytest.raises(Broken) as caught:
-        survives(work, check, **options)
+    with pytest.raises(CheckFailed) as caught:
+        check_crash_safety(work, check, **options)
     return caught.value
 
 
@@ -37,7 +37,7 @@ def failure_of(work, check, **options):
 
 
 def test_correct_journal_is_crash_safe():
-    stats = survives(*programs.journal())
+    stats = check_crash_safety(*programs.journal())
 
     assert (stats.calls, stats.promises, stats.failures) == (15, 3, 30)
     assert stats.losses > 15
@@ -46,9 +46,9 @@ def test_correct_journal_is_crash_safe():
 def test_report_names_lost_call_and_missing_fsync():
     error = failure_of(*programs.journal(without="fsync of the folder"))
 
-    story = re.sub(r" *programs\.py:\d+$", "", error.story, flags=re.MULTILINE)
-    _, _, story = story.partition("\n")  # the first line is pytest's rendering of the assert
-    assert story[story.index("when") :] == (
+    report = re.sub(r" *programs\.py:\d+$", "", error.report, flags=re.MULTILINE)
+    _, _, report = report.partition("\n")  # the first line is pytest's rendering of the assert
+    assert report[report.index("when") :] == (
         "when the power fails after call 4:\n"
         "  1  create journal.new\n"
         "  2  write journal.new, 4 bytes at 0  on the disk\n"
@@ -59,7 +59,7 @@ def test_report_names_lost_call_and_missing_fsync():
         "to keep call 4: fsync the folder after it\n"
         "to fsync a directory: fd = os.open(directory, os.O_RDONLY); os.fsync(fd); os.close(fd)"
     )
-    assert str(error) == f"{error.story}\nreplay: survives(..., replay='power 4 without 4')"
+    assert str(error) == f"{error.report}\nreplay: check_crash_safety(..., replay='power 4 without 4')"
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_report_names_lost_call_and_missing_fsync():
     ],
 )
 def test_report_explains_missing_file_fsync_and_in_place_write(without, expected):
-    assert expected in failure_of(*programs.journal(without=without)).story
+    assert expected in failure_of(*programs.journal(without=without)).report
 
 
 def test_retrying_failed_fsync_is_detected():
@@ -91,7 +91,7 @@ def test_retrying_failed_fsync_is_detected():
     error = failure_of(work, check)
 
     assert error.replay == "fail 3 power 5 without 2:data"
-    assert "to keep call 2: its fsync failed, and a later one does not save it" in error.story
+    assert "to keep call 2: its fsync failed, and a later one does not save it" in error.report
 
 
 def test_ignored_short_write_on_full_disk_is_detected():
@@ -108,7 +108,7 @@ def test_ignored_short_write_on_full_disk_is_detected():
     error = failure_of(work, check)
 
     assert error.replay == "full 2 kill 4"
-    assert "write a, 2 bytes at 0, then the disk is full" in error.story
+    assert "write a, 2 bytes at 0, then the disk is full" in error.report
 
 
 @pytest.mark.parametrize("renames_first", [False, True])
@@ -131,14 +131,14 @@ def test_ext4_rename_does_not_recover_data_of_failed_fsync(renames_first):
 
     error = failure_of(recipes.saving(recipe), check, disk="ext4")
 
-    assert "its fsync failed" in error.story
-    assert "ext4 does not" not in failure_of(recipes.saving(recipe), check, replay=error.replay).story
+    assert "its fsync failed" in error.report
+    assert "ext4 does not" not in failure_of(recipes.saving(recipe), check, replay=error.replay).report
 
 
 def test_report_advises_fsync_before_rename():
-    story = failure_of(recipes.saving(recipes.rename_and_fsync_the_file), recipes.is_whole, disk="ext4").story
+    report = failure_of(recipes.saving(recipes.rename_and_fsync_the_file), recipes.is_whole, disk="ext4").report
 
-    assert "write a new file, and rename it only after its fsync" in story
+    assert "write a new file, and rename it only after its fsync" in report
 
 
 def record(directory, sync=True, rename=False):
@@ -166,11 +166,11 @@ def test_large_write_can_lose_middle_page():
     error = failure_of(record, trusts_delimiters("a"))
 
     assert error.replay == "power 2 without 2:page1"
-    assert "(10002, 4096)" in error.story
-    assert "write a, 10002 bytes at 0  PAGE AT 4096 LOST" in error.story
-    assert failure_of(record, trusts_delimiters("a"), replay=error.replay).story == error.story
+    assert "(10002, 4096)" in error.report
+    assert "write a, 10002 bytes at 0  PAGE AT 4096 LOST" in error.report
+    assert failure_of(record, trusts_delimiters("a"), replay=error.replay).report == error.report
     with pytest.raises(ValueError, match="call 2 is now 'write a, 1 byte at 0'"):
-        survives(save, no_check, replay=error.replay)
+        check_crash_safety(save, no_check, replay=error.replay)
 
 
 def test_page_can_be_lost_until_write_is_durable():
@@ -180,10 +180,10 @@ def test_page_can_be_lost_until_write_is_durable():
     def synced(directory):
         record(directory, rename=True)
 
-    assert "POSIX allows this loss, ext4 does not" in failure_of(unsynced, trusts_delimiters("b")).story
-    survives(unsynced, trusts_delimiters("b"), disk="ext4")
-    survives(synced, trusts_delimiters("b"))
-    survives(synced, trusts_delimiters("b"), replay="power 5 without 2:page1")
+    assert "POSIX allows this loss, ext4 does not" in failure_of(unsynced, trusts_delimiters("b")).report
+    check_crash_safety(unsynced, trusts_delimiters("b"), disk="ext4")
+    check_crash_safety(synced, trusts_delimiters("b"))
+    check_crash_safety(synced, trusts_delimiters("b"), replay="power 5 without 2:page1")
 
 
 def test_cache_needs_atomic_rename_but_no_directory_fsync():
@@ -195,9 +195,9 @@ def test_cache_needs_atomic_rename_but_no_directory_fsync():
     def check(directory, promised):
         assert programs.Cache(directory).get("key") in (None, [1], [1, 2])
 
-    survives(work, check)
+    check_crash_safety(work, check)
 
-    assert "JSONDecodeError" in failure_of(lambda directory: work(directory, rename=False), check).story
+    assert "JSONDecodeError" in failure_of(lambda directory: work(directory, rename=False), check).report
 
 
 def test_file_queue_needs_fsync_of_target_directory():
@@ -211,11 +211,11 @@ def test_file_queue_needs_fsync_of_target_directory():
     def check(directory, promised):
         assert programs.Queue(directory).messages() >= set(promised)
 
-    survives(work, check)
+    check_crash_safety(work, check)
 
-    story = failure_of(lambda directory: work(directory, sync_both=False), check).story
-    assert "link new/.a as new/a" in story
-    assert "fsync new after it" in story
+    report = failure_of(lambda directory: work(directory, sync_both=False), check).report
+    assert "link new/.a as new/a" in report
+    assert "fsync new after it" in report
 
 
 def test_sqlite_writes_are_rejected_as_untraceable():
@@ -225,7 +225,7 @@ def test_sqlite_writes_are_rejected_as_untraceable():
         store.close()
 
     with pytest.raises(ValueError, match=r"^store.db: changed without Python's file functions"):
-        survives(work, lambda directory, promised: None)
+        check_crash_safety(work, lambda directory, promised: None)
 
 
 def test_pandas_writes_are_traced_to_line_of_caller():
@@ -235,14 +235,14 @@ def test_pandas_writes_are_traced_to_line_of_caller():
         assert not promised or list(directory.iterdir())
 
     with pytest.raises(ValueError, match="pass an open file: `with open") as refused:
-        survives(lambda directory: table.to_parquet(directory / "t.parquet"), check)
+        check_crash_safety(lambda directory: table.to_parquet(directory / "t.parquet"), check)
 
     def as_advised(directory):
         exec(re.search("`(.*)`", str(refused.value))[1], {"directory": directory, "table": table})
 
     for work in (as_advised, lambda directory: table.to_csv(directory / "t.csv")):
-        with pytest.raises(Broken) as caught:
-            survives(work, check)
+        with pytest.raises(CheckFailed) as caught:
+            check_crash_safety(work, check)
         lines = re.findall(r"^ +\d .* (\S+:\d+)$", str(caught.value), re.MULTILINE)
         assert {line.partition(":")[0] for line in lines} == {"test_crash_safety.py"}
 
@@ -257,16 +257,16 @@ def test_numpy_save_is_traceable_only_through_buffer():
         (directory / "a").write_bytes(buffer.getvalue())
 
     with pytest.raises(ValueError, match=r"as by numpy\.save, pass an io\.BytesIO"):
-        survives(work, no_check)
-    assert survives(as_advised, no_check).calls == 2
+        check_crash_safety(work, no_check)
+    assert check_crash_safety(as_advised, no_check).calls == 2
 
 
 def test_documented_recipe_table_matches_crash_check():
     def verdict(recipe, check):
         for disk, word in (("posix", "yes"), ("ext4", "on ext4")):
             try:
-                survives(recipes.saving(recipe), check, disk=disk)
-            except Broken:
+                check_crash_safety(recipes.saving(recipe), check, disk=disk)
+            except CheckFailed:
                 continue
             return word
         return "no"
@@ -280,9 +280,9 @@ def test_documented_recipe_table_matches_crash_check():
 
 
 def test_report_notes_loss_that_ext4_rules_out():
-    story = failure_of(recipes.saving(recipes.rename), recipes.is_whole).story
+    report = failure_of(recipes.saving(recipes.rename), recipes.is_whole).report
 
-    assert "POSIX allows this loss, ext4 does not: pass disk='ext4'" in story
+    assert "POSIX allows this loss, ext4 does not: pass disk='ext4'" in report
 
 
 # --- promises ---------------------------------------------------------------------------------------------------------
@@ -320,7 +320,7 @@ def test_mutated_promise_warns_and_keeps_original_value():
 
     seen = []
     with pytest.warns(UserWarning, match="changes a Note after it has promised it"):
-        survives(work, lambda directory, promised: seen.extend(promised), replay="kill 2")
+        check_crash_safety(work, lambda directory, promised: seen.extend(promised), replay="kill 2")
 
     assert [note.text for note in seen] == ["then"]
 
@@ -329,18 +329,18 @@ def test_replay_reproduces_report():
     work, check = programs.journal(without="fsync of the new file")
     first = failure_of(work, check)
 
-    assert failure_of(work, check, replay=first.replay).story == first.story
-    assert survives(*programs.journal(), replay="power 5 without 4").losses == 1
+    assert failure_of(work, check, replay=first.replay).report == first.report
+    assert check_crash_safety(*programs.journal(), replay="power 5 without 4").losses == 1
 
 
 def test_replay_that_drops_an_fsync_is_rejected():
     with pytest.raises(ValueError, match=r"call 3 is now 'fsync journal\.new': run without the replay"):
-        survives(*programs.journal(without="fsync of the folder"), replay="power 3 without 3")
+        check_crash_safety(*programs.journal(without="fsync of the folder"), replay="power 3 without 3")
 
 
 def test_truncated_search_reports_remaining_cases():
-    assert "to try the remaining cases" in str(survives(*programs.journal(), most=10))
-    assert "to try the remaining cases" not in str(survives(*programs.journal()))
+    assert "to try the remaining cases" in str(check_crash_safety(*programs.journal(), examples=10))
+    assert "to try the remaining cases" not in str(check_crash_safety(*programs.journal()))
 
 
 def test_program_that_retries_forever_is_stopped():
@@ -352,7 +352,7 @@ def test_program_that_retries_forever_is_stopped():
                 continue
             return
 
-    assert survives(work, no_check).failures == 4
+    assert check_crash_safety(work, no_check).failures == 4
 
 
 def block():
@@ -375,10 +375,10 @@ def test_blocked_work_times_out_and_names_failed_call():
 
     error = failure_of(work, no_check)
 
-    assert re.match(r"work\(\) did not return: after .* s it is still at test_crash_safety.py:\d+\n", error.story)
-    assert "when call 1 fails:\n  1  create a  FAILS" in error.story
+    assert re.match(r"work\(\) did not return: after .* s it is still at test_crash_safety.py:\d+\n", error.report)
+    assert "when call 1 fails:\n  1  create a  FAILS" in error.report
     assert error.replay == "fail 1 kill 1"
-    assert "after 99.0 s" in failure_of(work, no_check, replay=error.replay, timeout=99).story
+    assert "after 99.0 s" in failure_of(work, no_check, replay=error.replay, timeout=99).report
 
 
 def test_blocked_check_times_out():
@@ -386,16 +386,16 @@ def test_blocked_check_times_out():
         if not promised:
             block()
 
-    story = failure_of(save, check).story
+    report = failure_of(save, check).report
 
-    assert story.startswith("check() did not return")
-    assert "when the program is killed after call 1" in story
+    assert report.startswith("check() did not return")
+    assert "when the program is killed after call 1" in report
 
 
 def test_alarm_of_caller_stays_armed():
     before = signal.setitimer(signal.ITIMER_REAL, 1000)
     try:
-        survives(save, no_check)
+        check_crash_safety(save, no_check)
     finally:
         left, _ = signal.setitimer(signal.ITIMER_REAL, *before)
 
@@ -416,10 +416,10 @@ def test_damage_during_endless_retries_is_reported():
     def check(directory, promised):
         assert not (directory / "a").exists() or (directory / "a").stat().st_mode & 0o777 == 0o644
 
-    story = failure_of(work, check).story
+    report = failure_of(work, check).report
 
-    assert "when the disk is full from call 3, and the program retries forever" in story
-    assert len(story.splitlines()) < 50
+    assert "when the disk is full from call 3, and the program retries forever" in report
+    assert len(report.splitlines()) < 50
 
 
 def test_pytest_fail_in_check_counts_as_violation():
@@ -427,7 +427,7 @@ def test_pytest_fail_in_check_counts_as_violation():
         if promised and (directory / "a").read_bytes() != b"1":
             pytest.fail("it is gone")
 
-    assert failure_of(save, check).story.startswith("Failed: it is gone (test_crash_safety.py:")
+    assert failure_of(save, check).report.startswith("Failed: it is gone (test_crash_safety.py:")
 
 
 def test_exit_in_check_is_violation_with_escaped_message():
@@ -435,7 +435,7 @@ def test_exit_in_check_is_violation_with_escaped_message():
         if promised and (text := (directory / "a").read_text()) != "1":
             sys.exit(f"corrupt file: {text}")
 
-    assert failure_of(save, check).story.startswith("SystemExit: corrupt file: \\x00 (test_crash_safety.py:")
+    assert failure_of(save, check).report.startswith("SystemExit: corrupt file: \\x00 (test_crash_safety.py:")
 
 
 def test_thread_still_writing_after_work_is_reported(monkeypatch):
@@ -452,7 +452,7 @@ def test_thread_still_writing_after_work_is_reported(monkeypatch):
     monkeypatch.setattr(shutil, "rmtree", rmtree)
     try:
         with pytest.raises(RuntimeError, match=r"a thread of work\(\) is still writing"):
-            survives(work, no_check)
+            check_crash_safety(work, no_check)
     finally:
         ends.set()
 
@@ -472,9 +472,9 @@ def test_cross_directory_rename_needs_fsync_of_target():
 
     error = failure_of(lambda directory: work(directory, "new"), check)
 
-    assert "to keep call 6: fsync doing after it" in error.story
-    survives(lambda directory: work(directory, "new"), check, disk="ext4")
-    survives(lambda directory: work(directory, "doing"), check)
+    assert "to keep call 6: fsync doing after it" in error.report
+    check_crash_safety(lambda directory: work(directory, "new"), check, disk="ext4")
+    check_crash_safety(lambda directory: work(directory, "doing"), check)
 
 
 def test_report_advises_flush_before_fsync():
@@ -487,7 +487,7 @@ def test_report_advises_flush_before_fsync():
     def check(directory, promised):
         assert not promised or (directory / "a").read_text() == "text"
 
-    assert "to keep call 3: call flush() before the fsync in call 2" in failure_of(work, check).story
+    assert "to keep call 3: call flush() before the fsync in call 2" in failure_of(work, check).report
 
 
 def test_write_after_fsync_needs_another_fsync():
@@ -501,7 +501,7 @@ def test_write_after_fsync_needs_another_fsync():
     def check(directory, promised):
         assert not promised or (directory / "a").read_bytes() == b"onetwo"
 
-    assert "to keep call 5: fsync a after it" in failure_of(work, check).story
+    assert "to keep call 5: fsync a after it" in failure_of(work, check).report
 
 
 def writing(write):
@@ -533,7 +533,7 @@ def test_synchronous_write_persists_only_its_own_bytes(sync, offset, append):
         write_whole(file, b"te", -1, first)
         write_whole(file, b"xt", offset, flag | more)
 
-    survives(*writing(write))
+    check_crash_safety(*writing(write))
 
     assert failure_of(*writing(lambda file: write(file, first=0))).replay == "power 4 without 3:data"
 
@@ -552,9 +552,9 @@ def flush_a_map(file):
     ],
 )
 def test_report_mentions_untraced_sync(sync, expected):
-    story = failure_of(*writing(lambda file: (file.write(b"text"), sync(file)))).story
+    report = failure_of(*writing(lambda file: (file.write(b"text"), sync(file)))).report
 
-    assert re.findall("a sync by (.*) is not seen: ", story) == expected
+    assert re.findall("a sync by (.*) is not seen: ", report) == expected
 
 
 def test_injected_errors_in_threads_and_logging_are_not_printed(capfd):
@@ -566,7 +566,7 @@ def test_injected_errors_in_threads_and_logging_are_not_printed(capfd):
         thread.start()
         thread.join()
 
-    survives(work, no_check)
+    check_crash_safety(work, no_check)
 
     assert "Error" not in capfd.readouterr().err
 
@@ -582,10 +582,10 @@ def test_report_elides_irrelevant_calls():
     def check(directory, promised):
         assert not promised or (directory / "b").read_bytes() == b"text"
 
-    story = failure_of(work, check).story
+    report = failure_of(work, check).report
 
-    assert len(story.splitlines()) < 30
-    assert re.search(r"^ +\.\.\.\n +\d+  write b, 4 bytes at 0 +BYTES LOST .*\n +\.\.\.\n", story, re.MULTILINE)
+    assert len(report.splitlines()) < 30
+    assert re.search(r"^ +\.\.\.\n +\d+  write b, 4 bytes at 0 +BYTES LOST .*\n +\.\.\.\n", report, re.MULTILINE)
 
 
 # --- usage errors -----------------------------------------------------------------------------------------------------
@@ -615,7 +615,7 @@ async def wait_and_promise(directory):
         (save, no_check, {"replay": "kill 7"}, ValueError, "'kill 7': this time the program made only 2 calls"),
         (save, no_check, {"replay": "power 2 without 1:half"}, ValueError, "call 1 is now 'create a': run without"),
         (save, no_check, {"replay": "power 1 without 2"}, ValueError, "call 2 comes after the power loss"),
-        (save, no_check, {"most": 0}, ValueError, "most=0 would try nothing: choose 1 or more"),
+        (save, no_check, {"examples": 0}, ValueError, "examples=0 would try nothing: choose 1 or more"),
         (save, no_check, {"timeout": 0}, ValueError, "timeout=0: choose more than 0 seconds"),
         (lambda directory: None, no_check, {}, ValueError, "work() has written nothing below its directory"),
         (wait, no_check, {}, TypeError, "work() is async: call asyncio.run() in it"),
@@ -623,12 +623,18 @@ async def wait_and_promise(directory):
         (save, wait, {}, TypeError, "check() is async: call asyncio.run() in it"),
         (lambda directory: [threading.Lock()], no_check, {}, TypeError, "lock' object): promise plain data, such as"),
         (save, lambda *_: False, {}, TypeError, "check() must raise an error, such as by `assert`; it returned False"),
-        (lambda directory: survives(save, no_check), no_check, {}, RuntimeError, "a crash test is already running"),
+        (
+            lambda directory: check_crash_safety(save, no_check),
+            no_check,
+            {},
+            RuntimeError,
+            "a crash test is already running",
+        ),
     ],
 )
 def test_invalid_arguments_raise_helpful_errors(work, check, options, error, expected):
     with pytest.raises(error, match=re.escape(expected)):
-        survives(work, check, **options)
+        check_crash_safety(work, check, **options)
 
 
 def test_check_failing_without_faults_raises_original_error():
@@ -636,9 +642,9 @@ def test_check_failing_without_faults_raises_original_error():
         assert (directory / "b").exists()
 
     with pytest.raises(AssertionError) as caught:
-        survives(save, check)
+        check_crash_safety(save, check)
 
-    assert not isinstance(caught.value, Broken)
+    assert not isinstance(caught.value, CheckFailed)
     assert "failed without any fault" in caught.value.__notes__[0]
 
 
@@ -669,7 +675,7 @@ def test_patched_functions_are_restored(error):
             raise error
 
     with pytest.raises(error) if error else nullcontext():
-        survives(work, no_check)
+        check_crash_safety(work, no_check)
 
     assert patched_state() == before
 
@@ -685,6 +691,6 @@ def test_patched_functions_are_restored_despite_interrupt_during_cleanup(monkeyp
 
     monkeypatch.setattr(interception, "_exchange", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        survives(save, no_check)
+        check_crash_safety(save, no_check)
 
     assert patched_state() == before

@@ -1,12 +1,10 @@
 """The pytest plugin, run in a separate pytest process."""
 
-import os
 import shlex
-import subprocess
-import sys
-from importlib.metadata import entry_points
 
 import pytest
+
+from tests.support.kit.pytest_process import run_pytest
 
 TESTS = """
 import sys
@@ -21,12 +19,15 @@ def test_kit_is_not_imported_at_startup():
 
 
 def test_command_line_options_reach_the_check():
-    from volgraph.testing import _options as asked, survives
+    from volgraph.testing import _options, check_crash_safety
 
     found = []
-    survives(lambda top: (top / "a").write_text("1"), lambda top, _: found.append((top / "a").read_text()))
+    check_crash_safety(
+        lambda directory: (directory / "a").write_text("1"),
+        lambda directory, _: found.append((directory / "a").read_text()),
+    )
     assert found == ["1"]
-    assert (asked.seed, asked.examples) == (3, 7)
+    assert (_options.seed, _options.examples) == (3, 7)
 
 
 def test_volume_fixture_is_empty_and_writable(volume):
@@ -54,65 +55,29 @@ def test_mirror_fixture_disconnects_and_reconnects_replicas(mirror):
 
 
 BROKEN = """
-from volgraph.testing import survives
+from volgraph.testing import check_crash_safety
 
 
 class TestNotes:
     def test_keeps(self):
-        survives(lambda directory: (directory / "a").write_text("1"), self.check)
+        check_crash_safety(lambda directory: (directory / "a").write_text("1"), self.check)
 
     def check(self, directory, promised):
         assert not promised or (directory / "a").read_text() == "1"
 """
 
 
-FOUND = """
-from contextlib import suppress
-
-from volgraph import Translator
-from volgraph.testing import WRITEV, play, sweep
-from volgraph.translators import Afr
-
-
-class Pair(Translator):
-    async def relay(self, fop, *args):
-        answers = []
-        for disk in self.children:
-            with suppress(OSError):
-                answers.append(await getattr(disk, fop.__name__)(*args))
-        return answers[0]
-
-
-def split(disks):
-    return Afr("mirror", disks, quorum_type="none")
-
-
-def test_scene():
-    scene = "0 one put x; 10 one loses b; 10 two loses a; 20 one put x; 20 two put x; 30 one finds b; 30 two finds a"
-    assert not play(scene, split).wrong
-
-
-def test_sweep():
-    report = sweep(lambda disks: Pair("pair", disks), WRITEV, faults_max=1)
-    assert not report.violations, report
-
-
-def test_another():
-    raise ValueError
-"""
-
-
 TWO_SEARCHES = """
-from volgraph.testing import survives
+from volgraph.testing import check_crash_safety
 
 
 def test_first():
-    survives(lambda directory: (directory / "a").mkdir(), lambda directory, promised: None)
+    check_crash_safety(lambda directory: (directory / "a").mkdir(), lambda directory, promised: None)
 
 
 def test_both():
     test_first()
-    survives(write, check)
+    check_crash_safety(write, check)
 
 
 def write(directory):
@@ -125,17 +90,12 @@ def check(directory, promised):
 """
 
 
-def run_pytest(directory, *arguments):
-    (plugin,) = entry_points(group="pytest11", name="volgraph")
-    command = [sys.executable, "-m", "pytest", "-q", "-p", plugin.value, *arguments]
-    env = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # others take seconds to load
-    return subprocess.run(command, cwd=directory, env=env, capture_output=True, text=True).stdout
-
-
 def test_plugin_imports_lazily_and_provides_options_and_fixtures(tmp_path):
     (tmp_path / "test_it.py").write_text(TESTS)
 
-    output = run_pytest(tmp_path, "test_it.py", "--volgraph-replay=kill 2", "--volgraph-seed=3", "--volgraph-scenes=7")
+    output = run_pytest(
+        tmp_path, "test_it.py", "--volgraph-replay=kill 2", "--volgraph-seed=3", "--volgraph-examples=7"
+    )
 
     assert "4 passed" in output, output
 
@@ -144,31 +104,21 @@ def test_printed_command_replays_second_check_of_a_test(tmp_path):
     (tmp_path / "test_it.py").write_text(TWO_SEARCHES)
 
     output = run_pytest(tmp_path)
-    story, _, command = output.partition("to replay it, run:\n")
+    report, _, command = output.partition("to replay it, run:\n")
     _, test, replay = shlex.split(command.splitlines()[0])
 
     assert replay.startswith("--volgraph-replay=search 2: power ")
-    assert story[story.index("when ") :] in run_pytest(tmp_path, test, replay)
-
-
-def test_play_and_sweep_reports_follow_failed_assert(tmp_path):
-    (tmp_path / "test_it.py").write_text(FOUND)
-
-    scene, report, another = run_pytest(tmp_path).split("\n___")[1:]
-
-    assert "seconds  one         two         last" in scene
-    assert "\n    replay: sweep(..., given=[" in report
-    assert "volgraph report" not in another.partition("short test summary")[0]
+    assert report[report.index("when ") :] in run_pytest(tmp_path, test, replay)
 
 
 def test_case_limit_warns_and_zero_is_rejected(tmp_path):
     (tmp_path / "test_it.py").write_text(BROKEN)
 
-    short = run_pytest(tmp_path, "--volgraph-scenes=1")
+    short = run_pytest(tmp_path, "--volgraph-examples=1")
 
     assert "1 passed, 1 warning" in short
     assert "the command line limits this check to 1 cases" in short
-    assert "passed" not in run_pytest(tmp_path, "--volgraph-scenes=0")
+    assert "passed" not in run_pytest(tmp_path, "--volgraph-examples=0")
 
 
 @pytest.mark.parametrize(("start", "path"), [("", "tests/test_it.py"), ("tests", "test_it.py")])

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from tests.support.kit import ways
-from volgraph.testing import survives
+from volgraph.testing import check_crash_safety
 from volgraph.testing.crash.images import contents_of_folder, contents_of_image, differences
 from volgraph.testing.crash.interception import Watch, standing_in
 from volgraph.testing.crash.model import ROOT, Born, Image, Log
@@ -87,13 +87,13 @@ def timestamps_only(directory):
 
 @pytest.mark.parametrize("way", [*ways.FOLLOWED, timestamps_only], ids=lambda way: way.__name__)
 def test_traced_write_is_not_reported_as_untraced(way):
-    assert survives(way, lambda directory, promised: None, replay="kill 1").calls > 1
+    assert check_crash_safety(way, lambda directory, promised: None, replay="kill 1").calls > 1
 
 
 @pytest.mark.parametrize("way", ways.NOTICED, ids=lambda way: way.__name__)
 def test_write_that_bypasses_python_is_detected(way):
     with pytest.raises(ValueError, match=r"^a: changed without Python's file functions"):
-        survives(way, lambda directory, promised: None)
+        check_crash_safety(way, lambda directory, promised: None)
 
 
 def test_rename_from_outside_directory_fails_with_exdev(tmp_path):
@@ -101,7 +101,7 @@ def test_rename_from_outside_directory_fails_with_exdev(tmp_path):
     outside.write_text("1")
 
     with pytest.raises(OSError) as caught:
-        survives(lambda directory: outside.rename(directory / "a"), lambda directory, promised: None)
+        check_crash_safety(lambda directory: outside.rename(directory / "a"), lambda directory, promised: None)
 
     assert caught.value.errno == errno.EXDEV
     assert "Write the new file beside the old one" in caught.value.__notes__[0]

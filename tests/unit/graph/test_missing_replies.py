@@ -74,7 +74,7 @@ def test_error_names_node_fop_and_missing_keyword(kind, returned, forgotten, ove
 
 def test_conformance_check_reports_missing_return():
     with pytest.raises(AssertionError, match="mine: writev of NoReturn returned None, and must return Written"):
-        testing.check(lambda disk: NoReturn("mine", [disk]))
+        testing.check_conformance(lambda disk: NoReturn("mine", [disk]))
 
 
 def test_unused_reply_may_be_missing():

@@ -33,7 +33,7 @@ def test_conformance_check_reports_misspelt_fop():
             raise PermissionError("no")
 
     with pytest.warns(UserWarning, match="wirtev"):
-        checked = testing.check(lambda disk: Mine("mine", [disk]))
+        checked = testing.check_conformance(lambda disk: Mine("mine", [disk]))
 
     assert str(checked).splitlines()[1:] == ["Mine.wirtev is not a fop: did you mean writev?"]
 

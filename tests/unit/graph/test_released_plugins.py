@@ -165,7 +165,9 @@ def test_conformance_faults_reach_brick_with_detours():
 
     about_fsync = [contract for contract in contracts() if "fsync" in contract.name]
     with pytest.raises(AssertionError, match="fsync"):
-        testing.check(lambda child: HidesErrors("top", [child]), brick=lambda: Detouring("brick"), only=about_fsync)
+        testing.check_conformance(
+            lambda child: HidesErrors("top", [child]), brick=lambda: Detouring("brick"), only=about_fsync
+        )
 
 
 # --- added members ----------------------------------------------------------------------------------------------------

@@ -9,17 +9,17 @@ import anyio
 import pytest
 
 from volgraph.graph import Capability, Data, ReplyFuture, Translator, Written, fail
-from volgraph.testing import check, like_a_directory, sweep
+from volgraph.testing import check_against_directory, check_conformance, check_faults
 from volgraph.testing.conformance.catalog import contracts
 from volgraph.translators import Memory
 
 
-class Upper(Translator):
-    """Upper-case everything that is read."""
+class CopiesReads(Translator):
+    """Return a copy of everything that is read."""
 
     async def readv(self, call: Any, fd: Any, size: int, offset: int, flags: int = 0) -> Data:
         reply = await self.child.readv(call, fd, size, offset, flags)
-        return reply.with_data(bytes(reply.data).upper())
+        return reply.with_data(bytes(reply.data))
 
 
 class DropsLastByte(Translator):
@@ -67,19 +67,21 @@ class Silent(Translator):
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_conforming_translator_passes(backend: str) -> None:
-    check(lambda child: Upper("upper", [child]), backend=backend)
+    check_conformance(lambda child: CopiesReads("copies", [child]), backend=backend)
 
 
 def test_report_names_violated_contract_and_difference() -> None:
     with pytest.raises(AssertionError) as caught:
-        check(lambda child: DropsLastByte("forgetful", [child]))
+        check_conformance(lambda child: DropsLastByte("forgetful", [child]))
 
     assert f"of {len(contracts())} contracts are violated" in str(caught.value)
     assert "what_is_written_is_read: contents: found b'012345678', expected b'0123456789'" in str(caught.value)
 
 
 def check_only(name: str, cls: type[Translator]) -> None:
-    check(lambda child: cls("mine", [child]), only=[each for each in contracts() if each.name.startswith(name)])
+    check_conformance(
+        lambda child: cls("mine", [child]), only=[each for each in contracts() if each.name.startswith(name)]
+    )
 
 
 class Short(Translator):
@@ -160,18 +162,18 @@ def test_wrong_or_missing_errno_is_reported_with_fop(cls: type[Translator], foun
 
 def report_for(make: Callable[[str, list[Translator]], Translator]) -> str:
     with pytest.raises(AssertionError) as caught:
-        check(lambda child: make("tested", [child]))
+        check_conformance(lambda child: make("tested", [child]))
     return str(caught.value)
 
 
 def test_refusing_hard_links_passes_only_if_declared() -> None:
     report = report_for(NoHardLinks)
     assert "a_hard_link_is_one_more_name_of_the_same_object: OSError(95" in report
-    check(lambda child: DeclaresNoHardLinks("tested", [child]))
+    check_conformance(lambda child: DeclaresNoHardLinks("tested", [child]))
 
 
 def test_fops_that_are_optional_may_be_refused() -> None:
-    check(lambda child: NoOptionalFops("tested", [child]))
+    check_conformance(lambda child: NoOptionalFops("tested", [child]))
 
 
 def test_unexpected_exception_is_reported_by_repr() -> None:
@@ -186,9 +188,9 @@ def test_translator_that_stays_down_or_hangs_fails(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr("volgraph.testing.conformance.harness.SECONDS_MAX", 0.05)
     (statfs,) = (each for each in contracts() if "statfs" in each.name)
     with pytest.raises(AssertionError, match="does not come up"):
-        check(lambda child: Silent("tested", [child]), only=[statfs])
-    with pytest.raises(AssertionError, match=r"statfs did not return in 0\.05 seconds$"):
-        check(lambda child: Stuck("tested", [child]), only=[statfs])
+        check_conformance(lambda child: Silent("tested", [child]), only=[statfs])
+    with pytest.raises(AssertionError, match=r"statfs did not return in 0\.05 seconds\nreplay: "):
+        check_conformance(lambda child: Stuck("tested", [child]), only=[statfs])
 
 
 class KeepsItsLock(Translator):
@@ -238,13 +240,13 @@ def test_contract_names_are_unique_and_some_are_brick_only() -> None:
 
 
 def test_invalid_factory_raises_type_error() -> None:
-    with pytest.raises(TypeError, match=r"^the first argument of Upper is its name"):
-        check(lambda child: Upper([child]))  # type: ignore[arg-type]
-    for checker in (check, like_a_directory, sweep):
+    with pytest.raises(TypeError, match=r"^the first argument of CopiesReads is its name"):
+        check_conformance(lambda child: CopiesReads([child]))  # type: ignore[arg-type]
+    for checker in (check_conformance, check_against_directory, check_faults):
         with pytest.raises(TypeError, match="the factory must return a translator, not None"):
             checker(lambda child: None)  # type: ignore[operator]
     with pytest.raises(TypeError, match="'writev' is not an operation: use WRITEV"):
-        sweep(lambda disks: disks[0], "writev")  # type: ignore[arg-type]
+        check_faults(lambda disks: disks[0], "writev")  # type: ignore[arg-type]
 
 
 def test_error_common_to_all_contracts_is_reported_once() -> None:

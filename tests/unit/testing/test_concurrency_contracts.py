@@ -33,7 +33,7 @@ def test_concurrency_bug_violates_matching_contract(make: Any, broken: str, back
     chosen = [contract for contract in together.contracts if contract.name == broken]
 
     with pytest.raises(AssertionError, match=broken):
-        testing.check(lambda child: make("tested", [child]), only=chosen, backend=backend)
+        testing.check_conformance(lambda child: make("tested", [child]), only=chosen, backend=backend)
 
 
 def test_contracts_are_skipped_by_name_with_reason() -> None:
@@ -42,12 +42,14 @@ def test_contracts_are_skipped_by_name_with_reason() -> None:
         contract for contract in together.contracts if "writes_side" in contract.name or "read_whole" in str(contract)
     ]
 
-    summary = str(testing.check(lambda child: UnlockedBlocks("blocks", [child]), only=only, without=skipped))
+    summary = str(
+        testing.check_conformance(lambda child: UnlockedBlocks("blocks", [child]), only=only, without=skipped)
+    )
 
     assert summary == (
         "1 contracts passed\nskipped writes_side_by_side_at_once_are_all_kept: this cipher has one writer"
     )
     with pytest.raises(ValueError, match="no contract 'writes_side_by_side'; the nearest is 'writes_side_by_side_at"):
-        testing.check(lambda child: child, without={"writes_side_by_side": "?"})
+        testing.check_conformance(lambda child: child, without={"writes_side_by_side": "?"})
     with pytest.raises(TypeError, match="give a reason"):
-        testing.check(lambda child: child, without=["writes_side_by_side"])  # type: ignore[arg-type]
+        testing.check_conformance(lambda child: child, without=["writes_side_by_side"])  # type: ignore[arg-type]

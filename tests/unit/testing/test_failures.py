@@ -9,7 +9,7 @@ import pytest
 
 from volgraph.graph import Changed, Data, Entries, Translator, Written
 from volgraph.graph.helpers import write_in_full
-from volgraph.testing import check
+from volgraph.testing import check_conformance
 from volgraph.testing.conformance.contents import failures
 from volgraph.translators import Afr, Memory
 
@@ -40,7 +40,7 @@ def swallowing(name, code, reply):
 )
 def test_swallowed_brick_error_is_detected(fop, reply, expected, code):
     with pytest.raises(AssertionError, match=f"1 of 4 .*\n  {expected}.* with {errno.errorcode[code]}"):
-        check(lambda disk: swallowing(fop, code, reply)("mine", [disk]), only=FAILURES)
+        check_conformance(lambda disk: swallowing(fop, code, reply)("mine", [disk]), only=FAILURES)
 
 
 class CountsAll(Translator):
@@ -50,7 +50,7 @@ class CountsAll(Translator):
 
 def test_hidden_short_write_is_detected_above_mirror():
     with pytest.raises(AssertionError, match=r"1 of 4 .*\n  a_short_write_of_a_disk_is_completed_or_told"):
-        check(lambda disk: CountsAll("mine", [Afr("mirror", [disk, Memory("b")])]), only=FAILURES)
+        check_conformance(lambda disk: CountsAll("mine", [Afr("mirror", [disk, Memory("b")])]), only=FAILURES)
 
 
 class Completes(Translator):
@@ -96,4 +96,4 @@ class RetriesShielded(RetriesForever):
 @pytest.mark.parametrize("cls", [Completes, Buffers, RetriesForever, RetriesShielded])
 def test_translator_that_handles_brick_faults_passes(cls, backend, monkeypatch):
     monkeypatch.setattr("volgraph.testing.conformance.harness.PATIENCE_SECONDS", 0.01)
-    check(lambda disk: cls("mine", [disk]), only=FAILURES, backend=backend)
+    check_conformance(lambda disk: cls("mine", [disk]), only=FAILURES, backend=backend)

@@ -4,8 +4,6 @@ import subprocess
 import sys
 
 from volgraph import testing
-from volgraph.testing import compat
-from volgraph.testing.sweeps.invariants import INVARIANTS, MEANINGS
 
 
 def test_every_exported_name_resolves() -> None:
@@ -15,10 +13,6 @@ def test_every_exported_name_resolves() -> None:
 
 def test_unknown_name_raises_attribute_error() -> None:
     assert not hasattr(testing, "nonsense")
-
-
-def test_every_invariant_is_explained() -> None:
-    assert INVARIANTS.keys() <= set(compat.NAMES.values()) <= MEANINGS.keys()
 
 
 def test_hypothesis_is_only_loaded_for_strategies() -> None:
@@ -31,7 +25,7 @@ def test_missing_hypothesis_error_has_install_hint() -> None:
     script = (
         "import sys; sys.modules['hypothesis'] = None\n"
         "from volgraph import testing\n"
-        "for name in ('trees', 'like_a_directory'):\n"
+        "for name in ('trees', 'check_against_directory'):\n"
         "    try: getattr(testing, name)\n"
         "    except ModuleNotFoundError as error: print(error)\n"
     )

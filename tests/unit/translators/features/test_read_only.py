@@ -141,7 +141,7 @@ def test_disabled_read_only_passes_conformance() -> None:
 
     assert isinstance(node, ReadOnly)
     assert node.read_only is False
-    testing.check(lambda child: ReadOnly("ro", [child], read_only=False))
+    testing.check_conformance(lambda child: ReadOnly("ro", [child], read_only=False))
 
 
 async def test_allowed_fop_is_not_wrapped_in_coroutine() -> None:

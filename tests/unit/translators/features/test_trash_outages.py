@@ -98,7 +98,7 @@ async def test_edit_survives_on_replica_disconnected_during_removal(tmp_path, lo
     for name in "ab":
         (tmp_path / name).mkdir()
     a, b = disk_mirror(tmp_path / "a", tmp_path / "b").children
-    cable = DisconnectsAtFop("cable", [testing.Fated("link", [a])])
+    cable = DisconnectsAtFop("cable", [testing.FaultInjector("link", [a])])
     async with volgraph.open(Trash("trash", [Afr("mirror", [b, cable], self_heal_daemon=False)])) as vol:
         await vol.write_bytes("/f", b"old")
         cable.at = at
@@ -146,7 +146,7 @@ async def test_file_in_conflict_is_not_removed(tmp_path):
 
 
 async def test_trash_below_mirror_does_not_resurrect_removed_file():
-    cable = DisconnectsAtFop("cable", [testing.Fated("link", [Memory("a")])])
+    cable = DisconnectsAtFop("cable", [testing.FaultInjector("link", [Memory("a")])])
     async with volgraph.open(Afr("mirror", [Trash("trash", [Memory("b")]), cable])) as vol:
         for name in "fg":
             await vol.write_bytes(name, b"old")

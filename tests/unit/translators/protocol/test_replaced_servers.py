@@ -16,6 +16,8 @@ import volgraph
 from volgraph import Volume
 from volgraph.daemon.daemon import log_state_changes
 from volgraph.graph import Graph, State
+from volgraph.graph.status.diagnosis import diagnose
+from volgraph.graph.status.problems import Impact
 from volgraph.text import SpecWords
 from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.cluster.afr.membership import clients
@@ -92,7 +94,7 @@ async def test_open_file_uses_replaced_server_after_heal() -> None:
         await log.write(b"1")
         await a.stop()
         await a.start()
-        await until(lambda: afr.kept_out)
+        await until(lambda: any(problem.impact is Impact.QUARANTINED for problem in diagnose(afr)))
         await vol.heal(accept="a")
 
         await log.write(b"2")
