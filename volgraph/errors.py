@@ -70,10 +70,31 @@ retry_stale_pair = functools.partial(retry_stale, paths=2)
 def at_path(error: OSError, name: str | bytes, other: str | bytes | None = None) -> OSError:
     """Set an error's file names to the application's paths, and return it. The previous name becomes a note."""
     if error.filename is not None and error.filename != name:
-        error.add_note(f"from {error.filename}")
+        error.add_note(note := f"from {error.filename}")
+        error.origin_notes = (*origin_notes(error), note)  # type: ignore[attr-defined]
     error.filename = name
     if other is not None:
         error.filename2 = other
     elif error.filename2 is not None:
         del error.filename2  # a brick path; deleted, because Python would print a None
     return error
+
+
+def origin_notes(error: OSError) -> tuple[str, ...]:
+    """Return the notes that `at_path` has added."""
+    return getattr(error, "origin_notes", ())
+
+
+def with_detail(error: OSError, detail: str) -> OSError:
+    """Add a detail to an error that has only the system's text, and return the error."""
+    if detail and detail_of(error) == "":
+        error.strerror = f"{error.strerror} ({detail})"
+        error.detail = detail  # type: ignore[attr-defined]
+    return error
+
+
+def detail_of(error: OSError) -> str | None:
+    """Return what `with_detail` has added to the system's text, or None if the error has a text of its own."""
+    if error.errno is not None and error.strerror == os.strerror(error.errno):
+        return ""
+    return getattr(error, "detail", None)

@@ -40,6 +40,7 @@ from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import SCHEME, in_cluster, not_found
 from volgraph.volspec.source import FILE_SIZE_MAX
 
+from ..errors import detail_of, origin_notes
 from ..opening import YAML, fetch_with_retry, fetched, graph_of, volume_on
 from ..text import quoted
 from ..vfs.bricks import bricks_of
@@ -445,6 +446,11 @@ async def volumes(args: argparse.Namespace) -> AsyncIterator[Callable[[str], Awa
 
 # --- output -----------------------------------------------------------------------------------------------------------
 
+CLEARER_TEXTS: dict[int | None, str] = {
+    errno.ENOTCONN: "it cannot be reached now",
+    errno.E2BIG: "its extended attributes are too large for the file system",
+}
+"""Replacements for the system's texts, which speak of sockets and argument lists."""
 ERRORS_WITH_NODE = (errno.ENOTCONN, errno.EIO, errno.ENOSPC)
 """Errors that are printed with the node that raised them, so that the user knows where to look."""
 
@@ -461,16 +467,14 @@ def name_of(name: str, literal: bool = False) -> str:
 def describe(error: OSError) -> str:
     """Format an error as one line: `mirror.vol:/a: No such file or directory`."""
     text = error.strerror or str(error) or type(error).__name__
-    if text.startswith(of_sockets := os.strerror(errno.ENOTCONN)):  # the reason may follow
-        text = "it cannot be reached now" + text.removeprefix(of_sockets)
-    elif text == os.strerror(errno.E2BIG):  # "Argument list too long"
-        text = "its extended attributes are too large for the file system"
+    if error.errno in CLEARER_TEXTS and (detail := detail_of(error)) is not None:
+        text = CLEARER_TEXTS[error.errno] + (f" ({detail})" if detail else "")
     names = [os.fsdecode(name) for name in (error.filename, error.filename2) if isinstance(name, str | bytes)]
     if names:
         text = f"{' -> '.join(names)}: {text}"
     notes = other_notes(error)
     if error.errno not in ERRORS_WITH_NODE:
-        notes = [note for note in notes if not note.startswith("from ")]
+        notes = [note for note in notes if note not in origin_notes(error)]
     text += "".join(f" ({note})" for note in notes)
     return printable(text)
 

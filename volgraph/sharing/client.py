@@ -38,6 +38,7 @@ from volgraph.graph import (
     ReplyFuture,
     State,
     Translator,
+    fail,
 )
 from volgraph.graph.admin import Attached, DiskBusy
 from volgraph.graph.errors import ReplicasDiffer
@@ -51,6 +52,7 @@ from volgraph.translators.protocol import Calls, Client, Reader
 from volgraph.volspec import Spec, SpecError
 from volgraph.volspec.errors import printable
 
+from ..errors import with_detail
 from ..text import spec_words
 from ..vfs.bricks import bricks_of, why_unresponsive
 from .address import on_network_filesystem
@@ -406,7 +408,7 @@ class FailoverClient(Translator, Attached):
             if connection is None:
                 await self._back
                 if self.state is not State.UP:
-                    raise OSError(errno.ENOTCONN, await self._why_unreachable() or self.down_reason)
+                    raise await self._owner_error() or OSError(errno.ENOTCONN, self.down_reason)
                 continue
             try:
                 return await getattr(self.client, fop.__name__)(*args, **kwargs)  # type: ignore[no-any-return]
@@ -417,8 +419,8 @@ class FailoverClient(Translator, Attached):
                         return done  # type: ignore[return-value]
                     if error.errno == errno.EIO:  # the wire carries only the errno, not the reason
                         raise ReplicasDiffer(self.name, "if the replicas differ") from None
-                    if error.errno == errno.ENOTCONN and (why := await self._why_unreachable()):
-                        raise OSError(errno.ENOTCONN, why) from None
+                    if error.errno == errno.ENOTCONN and (explained := await self._owner_error()):
+                        raise explained from None
                     raise
             if not _is_retryable(fop.__name__, args):
                 raise OSError(
@@ -426,12 +428,12 @@ class FailoverClient(Translator, Attached):
                 )
             cut_off = True
 
-    async def _why_unreachable(self) -> str:
-        """Return the owner's own message for ENOTCONN, or "" if it gives none. Older versions give none."""
+    async def _owner_error(self) -> OSError | None:
+        """Return ENOTCONN with the owner's reasons, or None if it gives none. Older versions give none."""
         with anyio.move_on_after(REASON_SECONDS), suppress(OSError):
             if self.client.has_owner and (reasons := await self.client.ask("down")):
-                return f"{os.strerror(errno.ENOTCONN)} ({reasons})"
-        return ""
+                return with_detail(fail(errno.ENOTCONN), str(reasons))
+        return None
 
     async def _first_attempt_reply(self, fop: str, error: OSError, args: tuple[Any, ...]) -> object | None:
         """Return the reply for a retried fop if `error` shows that the first attempt succeeded, otherwise None."""

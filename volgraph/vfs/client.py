@@ -27,7 +27,7 @@ from volgraph.graph.runtime.seams import monotonic_here
 from volgraph.graph.stalls import StallGuard
 from volgraph.graph.status.text import remedies_of, with_remedies
 
-from ..errors import OTHER_LOOP, StrPath
+from ..errors import OTHER_LOOP, StrPath, detail_of, with_detail
 from ..text import SpecWords, spec_file, spec_words
 
 P = ParamSpec("P")
@@ -125,16 +125,15 @@ class Caller:
             with_remedies(error, remedies, self.spec)
         if error.errno == errno.ENOTCONN and self._ended:
             error.strerror = self._ended  # another thread may have closed the volume in mid-call
-        if isinstance(error, ReplicasDiffer) and error.strerror == os.strerror(errno.EIO):
-            error.strerror = f"{error.strerror} ({error.why}: {self.spec.command('heal', '--info')})"
+        if detail_of(error) != "":
+            return error
+        if isinstance(error, ReplicasDiffer):
+            with_detail(error, f"{error.why}: {self.spec.command('heal', '--info')}")
             error.filename = error.filename.removesuffix(f": {error.why}")  # state the reason only once
-        if error.errno == errno.EROFS and error.strerror == os.strerror(errno.EROFS):
-            attached = find(self.top, Attached)
-            if attached is not None and attached.why_read_only:
-                error.strerror = f"{error.strerror} ({attached.why_read_only})"
-        if error.errno == errno.ENOTCONN and error.strerror == os.strerror(errno.ENOTCONN):
-            reasons = down_reasons(self.graph)
-            error.strerror += f" ({reasons})" if reasons else ""
+        elif error.errno == errno.EROFS and (attached := find(self.top, Attached)) is not None:
+            with_detail(error, attached.why_read_only)
+        elif error.errno == errno.ENOTCONN:
+            with_detail(error, down_reasons(self.graph))
         return error
 
     @property
