@@ -11,7 +11,7 @@ import os
 import sys
 from collections.abc import Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     import argparse
@@ -49,11 +49,18 @@ def _run(argv: Sequence[str] | None) -> int:
     except SystemExit as stop:
         return stop.code if isinstance(stop.code, int) else 2
     try:
-        code = args.run(args)
+        code = _run_with_log(args) if getattr(args, "log_level", None) else args.run(args)
         sys.stdout.flush()
     except Exception as error:
         return _failed(error, args)
     return int(code or 0)
+
+
+def _run_with_log(args: argparse.Namespace) -> Any:
+    from .daemon.events import logging_to_stderr
+
+    with logging_to_stderr(args.log_level):
+        return args.run(args)
 
 
 def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:

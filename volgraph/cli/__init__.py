@@ -77,5 +77,10 @@ GROUPS = {
 
 COMMANDS = {name: command for group in GROUPS.values() for name, command in group.items()}
 
+SERVICES = ("mount", "serve", "keep")
+"""The commands that run until they are stopped. They write a log."""
+JOBS = ("heal", "scrub", "resolve", "accept", "adopt", "forget", "balance", "drain", "restore", "convert", "cp")
+"""The other commands that may run for hours. They write a log on request."""
+
 COMMAND_ALIASES = {"umount": "unmount"}
 """Maps each alias to its command."""

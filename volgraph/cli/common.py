@@ -47,7 +47,7 @@ from ..vfs.bricks import bricks_of
 from ..vfs.portal import loop_options
 from ..vfs.resolver import components
 from ..volume import Volume
-from . import COMMAND_ALIASES, COMMANDS, startup
+from . import COMMAND_ALIASES, COMMANDS, JOBS, SERVICES, startup
 
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import HealReport
@@ -221,6 +221,17 @@ def add_command(commands: Any, name: str, description: str = "", example: str = 
     )
     if example:
         parser.epilog = f"Example: `volgraph {name} {example}`"
+    if name in (*SERVICES, *JOBS):
+        parser.add_argument_group("logging").add_argument(
+            "--log-level",
+            type=str.lower,
+            choices=("debug", "info", "warning", "error"),
+            default="info" if name in SERVICES else None,
+            metavar="LEVEL",
+            help="what to log to stderr: error; warning; info, which adds replica states and why each copy is"
+            " overwritten or removed; or debug, which adds all other heals and ignored errors"
+            f" (default {'info' if name in SERVICES else 'warning'})",
+        )
     return parser
 
 

@@ -97,10 +97,9 @@ def add_daemon_options(parser: argparse.ArgumentParser) -> None:
 
 async def keep(args: argparse.Namespace) -> int:
     from ..daemon.daemon import monitored, until_idle
-    from ..daemon.events import logging_to_stderr
 
     graph = from_stdin(args) if args.spec == "-" else await linked(args, args.spec)
-    with logging_to_stderr(), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+    with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         if args.until_idle is None and _describes_server(graph, Types(plugins(args))):
             log.warning("keep exports nothing: to serve %s as well, run volgraph serve instead", args.spec)
         async with monitored(_plan(args), graph.seams) as monitor:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import logging
 import os
 import signal
 import sys
@@ -133,7 +132,6 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     from ..text import SpecWords
     from .common import linked, one_volume, warn_if_new
 
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     graph = one_volume(await linked(args, args.spec), args.spec)
     usable(graph, args.directory)  # fail early, not after waiting for the volume
     source = args.spec if args.spec.startswith(SCHEME) else os.path.abspath(args.spec)

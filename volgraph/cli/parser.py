@@ -77,6 +77,11 @@ class CommandParser(OneLineParser):
             self.error(f"too many arguments: {shlex.join(others)}")
         return found, others
 
+    def _get_option_tuples(self, option_string: str) -> Any:
+        """Resolve an abbreviation. A command's own options win over `--log-level`, so `--l` can mean `--list`."""
+        matches = super()._get_option_tuples(option_string)
+        return [match for match in matches if "--log-level" not in match] or matches
+
     def error(self, message: str) -> NoReturn:
         if "required" in message:
             message = self._spec_as_value() or message

@@ -39,8 +39,6 @@ def register(commands: Any) -> None:
 
 async def serve(args: argparse.Namespace) -> int:
     """Serve the spec's volumes, and keep its mirrors healthy as `volgraph keep` does."""
-    from ..daemon.events import logging_to_stderr
-
     graph = await linked(args, args.spec, serve=True)
     servers = find_all(graph.nodes, Listening)
     if not servers:
@@ -52,7 +50,7 @@ async def serve(args: argparse.Namespace) -> int:
         args.spec = os.path.abspath(args.spec)  # commands in the log must work from any directory
         for server in servers.values():
             server.spec_words = (args.spec, *redacted(spec_options_of(args)))
-    with logging_to_stderr(), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+    with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with keeping(args, made_reloadable(graph)):
             for warning in unlogged_warnings(graph):  # only now, so that they cannot obscure a startup error
                 log.warning("%s", _abridged(warning))

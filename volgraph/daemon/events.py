@@ -105,7 +105,7 @@ class _TimestampFormatter(logging.Formatter):
 
 
 class _DuplicateFilter(logging.Filter):
-    """Passes events and warnings, except a brick's warning of the outage that its mirror has just reported.
+    """Drops a brick's warning of the outage that its mirror has just reported.
 
     That warning has `record.offline`: the names of the brick and of the nodes that went down with it.
     """
@@ -119,29 +119,34 @@ class _DuplicateFilter(logging.Filter):
         if self._lost in getattr(record, "offline", ()):
             self._lost = None
             return False
-        return record.levelno >= logging.WARNING
+        return True
 
 
 @contextmanager
-def events_sent_to(handler: logging.Handler, logger: logging.Logger = log) -> Iterator[None]:
-    """Send all events to a handler, whatever the configured log level."""
-    level = log.level
-    if not log.isEnabledFor(logging.INFO):
-        log.setLevel(logging.INFO)
+def _handled_by(handler: logging.Handler, logger: logging.Logger, level: int | str) -> Iterator[None]:
+    """Add a handler to `logger`, and set the level of the `volgraph` loggers."""
+    before = log.level
+    log.setLevel(level)
     logger.addHandler(handler)
     try:
         yield
     finally:
         logger.removeHandler(handler)
-        log.setLevel(level)
+        log.setLevel(before)
 
 
-def logging_to_stderr() -> AbstractContextManager[None]:
-    """Log events and warnings to stderr, with timestamps."""
+def events_sent_to(handler: logging.Handler) -> AbstractContextManager[None]:
+    """Send all events to a handler, whatever the configured log level."""
+    return _handled_by(handler, log, log.level if log.isEnabledFor(logging.INFO) else logging.INFO)
+
+
+def logging_to_stderr(level: str = "info") -> AbstractContextManager[None]:
+    """Log to stderr, with timestamps. Other libraries keep their levels: their debug output may have credentials."""
     handler = logging.StreamHandler()
+    handler.setLevel(level.upper())
     handler.setFormatter(_TimestampFormatter())
     handler.addFilter(_DuplicateFilter())
-    return events_sent_to(handler, logging.getLogger())
+    return _handled_by(handler, logging.getLogger(), level.upper())
 
 
 # --- --on-event -------------------------------------------------------------------------------------------------------

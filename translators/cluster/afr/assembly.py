@@ -162,7 +162,7 @@ class Assembly(ReplicaSet):
             self.offline_log.child_down(child, event.reason)
             self.fencing.cut(child)
             self.suspects.child_down(child)
-            self.monitor.link_down(child)
+            self.monitor.link_down(child, event.reason)
         elif isinstance(event, ChildChanged):
             self.replicas.epoch += 1
             self.eager_locks.close_all_soon()  # a brick that reconnected below the child has none of their locks

@@ -263,7 +263,7 @@ class Replicas:
 
     def __attrs_post_init__(self) -> None:
         self.index = {child: number for number, child in enumerate(self.children)}
-        self.members = Members(child.name for child in self.children)
+        self.members = Members([child.name for child in self.children], self.name)
         self.up, self.resyncing = self.members.online, self.members.resyncing
 
     # --- replicas ----------------------------------------------------------------------------------------------------

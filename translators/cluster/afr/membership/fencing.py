@@ -39,7 +39,6 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.seams import Clock
 
 from ..locks.internal import Lock
@@ -50,7 +49,6 @@ from ..txn.runner import Phase, Wait
 R = TypeVar("R")
 P = ParamSpec("P")
 
-log = get_logger("afr")
 
 POLL_SECONDS = 0.01
 
@@ -269,9 +267,6 @@ class Fencing:
             child, name = replicas.index[outcome.child], outcome.child.name
             outcome.error = fail(errno.ENOTCONN, f"replica {name} did not reply within {self.timeout:g} s of a quorum")
             if child not in self.fences:
-                log.info(
-                    "%s: replica %s is fenced: no reply for %g s after a quorum", replicas.name, name, self.timeout
-                )
                 self.fences[child] = Fence()
             self._expect(child, self.fences[child], answer)
         for gfid in replicas.inodes:
@@ -322,11 +317,6 @@ class Fencing:
 
     def _end_fence(self, child: int) -> None:
         """Let a replica with no outstanding replies or locks serve again, if it is up."""
-        log.info(
-            "%s: replica %s has caught up and is no longer fenced",
-            self._replicas.name,
-            self._replicas.children[child].name,
-        )
         for fd in self.fences.pop(child).released:
             self._replicas.children[child].release(fd)
         self._forget_good_copies(child)

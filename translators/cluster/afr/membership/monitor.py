@@ -180,9 +180,9 @@ class MembershipMonitor:
             self._probe_peers(member)
         self.probe(child)
 
-    def link_down(self, child: int) -> None:
+    def link_down(self, child: int, reason: str) -> None:
         if self._members[child].state is not State.DOWN:
-            self._members[child].fire(Event.LINK_DOWN)
+            self._members[child].fire(Event.LINK_DOWN, reason, closing=self._closed)
         self._abandon(child)
         self._decide(better=False)
         self._probe_idle(self._members.identities)  # another client may have started to resync one of them
@@ -640,6 +640,7 @@ class MembershipMonitor:
     def _fault(self, child: int, reason: Reject, error: Exception) -> Rejection:
         """Describe a child's exception. A bug is logged with its traceback, since there is no caller to raise it to."""
         if isinstance(error, OSError):
+            log.debug("%s: a request to %s failed: %s", self._afr.name, self._members[child].name, str(error))
             return Rejection(reason, error=str(with_errno(error).strerror))
         bug = describe_fault(error)
         if self._channels[child].logged_bug != bug:

@@ -1,4 +1,4 @@
-"""The state of each replica: one `Member` record, and one table of transitions. Nothing here does I/O.
+"""The state of each replica: one `Member` record, and one table of transitions. Nothing here sends a fop.
 
 A replica passes three checks before it serves, and each has its own events:
 
@@ -9,13 +9,17 @@ A replica passes three checks before it serves, and each has its own events:
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
 from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.logs import get_logger
 
 from ..superblock import Identity, ResyncMarker, Superblock
+
+log = get_logger("afr")
 
 
 class State(Enum):
@@ -38,25 +42,21 @@ class State(Enum):
 
 
 class Event(Enum):
-    LINK_UP = auto()
-    """The child came up."""
-    LINK_DOWN = auto()
-    """The child went down."""
-    ADMIT = auto()
-    """Admission found that the disk belongs here, for example after the operator accepted it."""
-    REJECT = auto()
-    """Admission found that it does not, or the probe failed."""
-    RECHECK = auto()
-    """The last decision no longer holds, and there is no new one yet."""
-    CURRENT = auto()
-    """For each change that it is known to have missed, an admitted replica has that change."""
-    OUTDATED = auto()
-    """All replicas that have one of its missed changes are gone."""
-    LATE = auto()
-    """It did not reply within `laggard-timeout` after a quorum had."""
-    CAUGHT_UP = auto()
-    """It has replied to all outstanding requests."""
+    """The cause of a transition. The value is its text in the log."""
 
+    LINK_UP = "it has connected"
+    LINK_DOWN = "it is unreachable"
+    ADMIT = "its disk belongs to this mirror"
+    REJECT = "its disk cannot be used"
+    RECHECK = "its disk must be checked again"
+    CURRENT = "the admitted replicas have every change that it is known to have missed"
+    OUTDATED = "it has missed a change that no admitted replica has"
+    LATE = "it did not reply within laggard-timeout after a quorum had"
+    CAUGHT_UP = "it has replied to all outstanding requests"
+
+
+_STARTUP = (Event.LINK_UP, Event.ADMIT, Event.CURRENT)
+"""The events of a start without incident."""
 
 _DEMOTIONS = {Event.LINK_DOWN: State.DOWN, Event.REJECT: State.REJECTED, Event.RECHECK: State.PROBING}
 
@@ -182,6 +182,10 @@ class Member:
     """Only `fire` changes it."""
     rejection: Rejection | None = None
     """Set if and only if the state is `REJECTED`."""
+    mirror: str = ""
+    """The name of the afr, for the log."""
+    log_level: int = logging.DEBUG
+    """The level at which transitions are logged: INFO, except for an ordinary start and shutdown."""
 
     # Connection history.
     heard: bool = False
@@ -224,11 +228,15 @@ class Member:
     generation_due: bool = False
     """Whether it went down and no new generation has been scheduled since (see `Generations.came_up`)."""
 
-    def fire(self, event: Event) -> None:
-        """Make a transition. Raise `TransitionError` if it is not in `TRANSITIONS`."""
+    def fire(self, event: Event, detail: str = "", *, closing: bool = False) -> None:
+        """Make a transition and log it. Raise `TransitionError` if it is not in `TRANSITIONS`."""
         if event not in TRANSITIONS[self.state]:
             raise TransitionError(f"replica {self.name}: no transition for {event.name} in state {self.state.name}")
-        self.state, self.rejection = TRANSITIONS[self.state][event], None
+        before = self.state
+        self.state, self.rejection = TRANSITIONS[before][event], None
+        if event not in _STARTUP:
+            self.log_level = logging.DEBUG if closing else logging.INFO
+        self._log(before, event, detail)
         if self.state is State.DOWN:
             self.heard = self.absent = self.generation_due = True
             self.superblock, self.unconfirmed_by = None, set()
@@ -237,9 +245,17 @@ class Member:
 
     def reject(self, rejection: Rejection) -> None:
         """Reject a connected replica, or change the reason."""
+        detail = f"{rejection.reason}: {rejection.error}" if rejection.error else rejection.reason
         if self.state is not State.REJECTED:
-            self.fire(Event.REJECT)
+            self.fire(Event.REJECT, detail)
+        elif rejection != self.rejection:
+            self._log(self.state, Event.REJECT, detail)
         self.rejection = rejection
+
+    def _log(self, before: State, event: Event, detail: str) -> None:
+        change = f"{before.name.lower()} -> {self.state.name.lower()}"
+        cause = f"{event.value} ({detail})" if detail else event.value
+        log.log(self.log_level, "%s: replica %s: %s: %s", self.mirror, self.name, change, cause)
 
     def is_rejected(self, *reasons: Reject) -> bool:
         """Return whether it is rejected for one of these reasons."""
@@ -268,8 +284,8 @@ class Members:
     The attributes are the sets that fops read. `refresh` derives them from the members and updates them in place.
     """
 
-    def __init__(self, names: Iterable[str]) -> None:
-        self._members = [Member(index, name) for index, name in enumerate(names)]
+    def __init__(self, names: Iterable[str], mirror: str = "") -> None:
+        self._members = [Member(index, name, mirror=mirror) for index, name in enumerate(names)]
         self.online: set[int] = set()
         self.active: set[int] = set()
         """Online or fenced."""
