@@ -17,7 +17,6 @@ import json
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from typing import Any
 
 import anyio
@@ -27,7 +26,7 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, State, Translator, 
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import Remote, find_all, mirrors_in
 from volgraph.graph.healing import HealCode, HealItem, HealReport, NamedPath
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.status.probe import status_behind
 from volgraph.graph.status.tree import Fields, NodeStatus, nodes_of, with_served
 from volgraph.graph.xdata import HEAL_KEY
@@ -180,7 +179,7 @@ async def _read_page(client: Translator, request: Request, offset: int) -> bytes
 
 async def _end_job(client: Translator, request: Request) -> None:
     """Stop a job early. If this fails, or an older server takes it for a poll, the job expires instead."""
-    with anyio.move_on_after(END_SECONDS), suppress(OSError):
+    with anyio.move_on_after(END_SECONDS), ignoring(log):
         await _read_page(client, request, REPORT_BYTES_MAX)
 
 

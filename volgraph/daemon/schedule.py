@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
-from contextlib import suppress
 
 import anyio
 
@@ -35,6 +34,10 @@ def log_scrub(mirror: str, report: HealReport) -> None:
     healed, conflicts = len(report.healed), len(report.split_brain)
     text = f"{mirror} has compared all files: {healed:,} healed, {conflicts:,} in conflict"
     log_event(logging.INFO, text, "verified", mirror=mirror, healed=str(healed), conflicts=str(conflicts))
+
+
+def log_failed_scrub(mirror: str, error: OSError) -> None:
+    log.warning("%s: the scrub failed and will be retried: %s", mirror, error)
 
 
 @define(eq=False)
@@ -70,8 +73,10 @@ class ScrubSchedule:
 
             async def compare() -> None:
                 nonlocal report
-                with suppress(OSError):
+                try:
                     report = await self.mirror.heal(HealRequest(verify=True, rate=self.rate, background=True))
+                except OSError as error:
+                    log_failed_scrub(self.node.name, error)
                 tasks.cancel_scope.cancel()
 
             tasks.start_soon(compare)

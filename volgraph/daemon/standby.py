@@ -40,7 +40,7 @@ from .events import (
     log_quarantine,
     log_up,
 )
-from .schedule import SCRUB_RETRY_SECONDS, log_scrub
+from .schedule import SCRUB_RETRY_SECONDS, log_failed_scrub, log_scrub
 
 POLL_SECONDS = 2.0
 SHARE = 10
@@ -153,11 +153,13 @@ class Standby:
             mirrors = [node for node in nodes_of(health.tree) if node.is_mirror]
             is_due = max(health.compared_at or 0.0, self._scrubbed_at) + every <= clock.time_ns() / 1e9
             if is_due and mirrors and all(node.is_active for node in nodes_of(health.tree)):
-                with suppress(OSError):
+                try:
                     log_scrub(
                         mirrors[0].name, await self._admin.heal(verify=True, rate=rate if rate < math.inf else None)
                     )
                     self._scrubbed_at = clock.time_ns() / 1e9
+                except OSError as error:
+                    log_failed_scrub(mirrors[0].name, error)
             await clock.sleep(min(max(every, POLL_SECONDS), SCRUB_RETRY_SECONDS))
 
 

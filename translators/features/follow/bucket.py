@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 import attrs
 
 from volgraph.graph import ReplyFuture, SecretFile, Translator, fail
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Code, Remedy, refusal
 
@@ -352,6 +352,7 @@ class BucketTarget(Target):
             except OSError as error:
                 if attempt >= retries.get(error.errno or 0, 0):
                     raise
+                log_ignored(log, error)
             await self._clock.sleep(pause)
         return await self._start(request)
 
@@ -361,13 +362,14 @@ class BucketTarget(Target):
         await self._connect()
         if not prefix:
             for abandoned in tuple(self._in_flight):  # it could change an object after the listing
-                with suppress(OSError):
+                with ignoring(log):
                     await abandoned
         try:
             await self._list(self._stores.quick, prefix, visit)
         except OSError as error:
             if error.errno not in RETRIES:
                 raise
+            log_ignored(log, error)
             await self._list(self._stores.patient, prefix, visit)  # a listing cannot continue after an error
 
     async def _list(self, store: Any, prefix: str, visit: Callable[[str, str], object]) -> None:
@@ -460,6 +462,7 @@ class BucketTarget(Target):
         except OSError as error:
             if error.errno != errno.EINVAL or had_checksums or not self._settings.url.startswith("s3:"):
                 raise
+            log_ignored(log, error)
             etag = await send(stores := await self._open(self._credentials or {}, CHECKSUMS))
             self._stores, self._checksums = stores, CHECKSUMS
         return etag
@@ -481,6 +484,7 @@ class BucketTarget(Target):
             except OSError as error:
                 if error.errno != errno.EOPNOTSUPP:
                     raise
+                log_ignored(log, error)
             self._has_conditional_writes = False
             log.info("%s has no conditional writes, so only one process at a time may send to it", self._settings.url)
         if await self._head(key):

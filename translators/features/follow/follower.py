@@ -31,7 +31,7 @@ from volgraph.graph.admin import Diagnosable, Following
 from volgraph.graph.following import Lag, RestorePoint, RestoreProgress, RestoreReport, RestoreRequest
 from volgraph.graph.healing import HealItem, HealProgress, HealReport, HealRequest, NamedPath
 from volgraph.graph.helpers import STEP_NS
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.status import SPEC, Impact, Problem, Remedy, cause_of, one_line, remedies_of, with_remedies
 from volgraph.graph.status.text import duration, lag_text
 from volgraph.translators.common.encryption import Secret
@@ -212,7 +212,7 @@ class Follower(Following, Diagnosable):
             yield is_ours
         finally:
             unlocked = self._node.tasks.start(lock(LockType.UNLOCK))  # also after a cancelled request for the lock
-        with suppress(OSError):
+        with ignoring(log):
             await unlocked
 
     async def _send(self, before: Summary, request: HealRequest | None) -> None:
@@ -255,7 +255,7 @@ class Follower(Following, Diagnosable):
     async def _save_summary(self) -> None:
         """With a replica offline the write could end in a conflict on the root, so the old summary stays."""
         if self._summary is not None and not self._sender.is_degraded:
-            with suppress(OSError):
+            with ignoring(log):
                 await self._summary.write(self._child, self._summary_key)
                 self._stored = self._summary
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.translators.common.encryption import Unsealer
 
@@ -257,6 +257,7 @@ class Objects:
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
+            log_ignored(log, error)
         if not sha256:
             store.add_stray(key)
         return self._catalog.size(key)

@@ -11,12 +11,15 @@ import anyio.lowlevel
 
 from volgraph.graph import Call, Fd, Iatt, Loc, State, Translator, children_first, read_in_full
 from volgraph.graph.helpers import STEP_NS
+from volgraph.graph.logs import get_logger, log_ignored
 
 from .catalog import SETTLE_NS, Row
 from .changes import Changes, Watch
 from .helpers import reason_of
 from .store import ROW_BYTES_MAX, XATTR_PREFIXES, encode_row, text_of
 from .target import PIECE_BYTES
+
+log = get_logger("follow")
 
 CATCH_UP_MAX = 10
 """The number of times that the first pass over a growing file continues to its new end."""
@@ -79,6 +82,7 @@ class VersionReader:
             except OSError as error:
                 if error.errno not in (errno.EOPNOTSUPP, errno.ENODATA):
                     raise
+                log_ignored(log, error)
         kept = tuple(sorted((name, value.hex()) for name, value in xattrs.items() if name.startswith(XATTR_PREFIXES)))
         row = Row(gfid.hex(), iatt.mode, iatt.uid, iatt.gid, iatt.mtime_ns, seen, 0, iatt.rdev, kept, text_of(target))
         if kept and len(encode_row(b"", row)) > ROW_BYTES_MAX:

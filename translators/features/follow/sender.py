@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import islice, takewhile
 
 from volgraph.graph import Call, Gfid, ReplyFuture, State, Translator, children_first
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Code, refusal
 from volgraph.graph.status.probe import query
@@ -336,7 +336,7 @@ class Sender:
         if parent is None or not parent.is_dir or self.scanner.is_excluded(path):
             return parent and path
         name = path.rpartition(b"/")[2]
-        with suppress(OSError):
+        with ignoring(log):
             if await look_up(self._child, self._call, Gfid(parent.gfid), name) is None:
                 return path
             self._changes.record([(Gfid(parent.gfid), name)])

@@ -39,6 +39,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.concurrency import CONCURRENCY, Budget, open_window, run_concurrently
 from volgraph.graph.sparse import SparseReader, write_sparse
 from volgraph.graph.status.diagnosis import down_reason
@@ -46,6 +47,8 @@ from volgraph.graph.xdata import BATCH_FSYNC_KEY
 
 from .helpers import GONE, ancestors_of, joined, list_directory, look_up, making, name_of, parent_of
 from .target import PIECE_BYTES, RESERVED, RETRY_PAUSES, STAGING, KeyRefused, Metadata, Sink, Source, Target, source_of
+
+log = get_logger("follow")
 
 METADATA_KEY = "user.volgraph.follow"
 CONNECT_SECONDS = 15.0
@@ -160,6 +163,7 @@ class VolumeTarget(Target):
             except OSError as error:
                 if error.errno not in (errno.ENOTCONN, errno.ETIMEDOUT):
                     raise
+                log_ignored(log, error)
             await self._owner.seams.clock.sleep(pause)
         return await anext(reader, None)
 
@@ -279,7 +283,7 @@ class VolumeTarget(Target):
             await top.fsync(call.with_xdata({BATCH_FSYNC_KEY: 1}), fd)
             return _etag(await publish(staged))
         except Exception:  # after a cancellation the file stays, and a later round deletes it
-            with suppress(OSError):
+            with ignoring(log):
                 await top.unlink(call, staged)
             raise
         finally:
@@ -308,6 +312,7 @@ class VolumeTarget(Target):
         except OSError as error:
             if error.errno != errno.EOPNOTSUPP:
                 raise
+            log_ignored(log, error)
         mtime = int(metadata["mtime"].replace(".", "")) if "mtime" in metadata else self._top.seams.clock.time_ns()
         await self._top.fsetattr(self._call, fd, NewAttributes(mtime_ns=mtime))
 

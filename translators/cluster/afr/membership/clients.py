@@ -15,18 +15,18 @@ import errno
 import fcntl
 import os
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, Translator, children_first
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Remote, find_all
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.runtime.syscalls import runtime_dir, runtime_dir_of
 from volgraph.graph.status import Code, Remedy, one_line, refusal
 from volgraph.graph.status.diagnosis import diagnose
 from volgraph.graph.xdata import CLIENTS_KEY, KNOWING_KEY, NOT_KNOWING_KEY
+from volgraph.translators.common.cluster import REFUSALS
 from volgraph.translators.storage.base import DOMAIN_PREFIX
 
 from ..changelog import NO_REPLICAS
@@ -99,12 +99,11 @@ def _not_knowing_key(afr: ReplicaSet, replica: int) -> str:
 
 
 async def _number(afr: ReplicaSet, node: Translator, key: str) -> int | None:
-    """Read a count from a server. Return None if no server answers this key."""
-    try:
+    """Read a count from a server. Return None if no server knows this key. A failed request is not a count of 0."""
+    with ignoring(log, errno.ENODATA, errno.EINVAL, *REFUSALS):
         value = bytes((await node.getxattr(afr.replicas.own_call(), ROOT_LOC, key)).values.get(key, b""))
-    except OSError:
-        return None
-    return int(value[:9]) if value.isdigit() else None
+        return int(value[:9]) if value.isdigit() else None
+    return None
 
 
 # --- degraded-client locks --------------------------------------------------------------------------------------------
@@ -189,8 +188,11 @@ async def missing_clients(afr: ReplicaSet) -> list[str]:
 
     async def has_fewer_clients(server: Translator) -> bool:
         key = KNOWING_KEY + afr.replicas.keys.pending[afr.replicas.index[server]]
-        counts = {node: await _number(afr, node, key) for node in servers}
-        own = counts[server]
+        counts = dict[Translator, int | None]()
+        for node in servers:
+            with ignoring(log):  # the status reports a failing server by itself
+                counts[node] = await _number(afr, node, key)
+        own = counts.get(server)
         return own is not None and any(own < (count or 0) for count in counts.values())
 
     lacking = [server for server in servers if await has_fewer_clients(server)]
@@ -291,13 +293,13 @@ class StaleMarkers:
         children = () if self.withdrawn else behind.children & self._disks.keys()
         wanted = {(child, behind.newer_than(child), ENDING if child in refused else EARLY_ENDING) for child in children}
         for child, newer, ending in wanted - self._own.keys():
-            with suppress(OSError):  # without the directory, each client knows only of its own changes
+            with ignoring(log):  # without the directory, each client knows only of its own changes
                 self._own[child, newer, ending] = _create_marker(
                     self._disks[child], [keys[other] for other in newer], ending
                 )
         for outdated in self._own.keys() - wanted:
             marker, lock = self._own.pop(outdated)
-            with suppress(OSError):
+            with ignoring(log):
                 marker.unlink()
             os.close(lock)
 
@@ -335,7 +337,7 @@ def _create_marker(disk: bytes, newer: Collection[str], ending: str = ENDING) ->
 def _read_markers(disk: bytes) -> Iterator[list[str]]:
     """Yield the contents of running clients' markers for a disk, and delete those of exited clients."""
     for marker in Path(runtime_dir_of(os.geteuid())).glob(f"{disk.hex()}.*{ENDING}"):
-        with suppress(OSError), marker.open("rb") as file:
+        with ignoring(log), marker.open("rb") as file:
             if os.fstat(file.fileno()).st_uid != os.geteuid():
                 continue
             try:
@@ -349,6 +351,6 @@ def _read_markers(disk: bytes) -> Iterator[list[str]]:
 def _writer_runs(marker: Path) -> bool:
     """Return False if the marker's writer is stopped, or has exited and left the lock to a forked process."""
     pid = marker.name.split(".")[1].partition("-")[0]
-    with suppress(OSError):
+    with ignoring(log):
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] not in (b"T", b"t", b"Z")
     return False

@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -33,7 +32,7 @@ from volgraph.graph import (
 from volgraph.graph import State as Link
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import with_errno
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.cluster import INTERNAL_PID, NEVER_SYNCED, REFUSALS
@@ -631,7 +630,7 @@ class MembershipMonitor:
         for child in sorted(replicas.up):
             member_list = self._order_on(child).in_stored_order(replicas.keys.pending)
             if self._channels[child].member_list != member_list:
-                with suppress(OSError):
+                with ignoring(log):
                     await replicas.root(child, Call(pid=INTERNAL_PID)).store(members=member_list)
                     self._channels[child].member_list = member_list
 
@@ -674,6 +673,7 @@ def _store_on_root(node: Translator, values: Mapping[str, bytes], flags: int = 0
     except OSError as error:
         if error.errno not in NEVER_SYNCED:
             raise
+        log_ignored(log, error)
     finally:
         node.release(root)
 

@@ -16,8 +16,9 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Translator, chi
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.healing import HealReport
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.xdata import HANDLE_TIME_KEY
-from volgraph.translators.common.cluster import synced
+from volgraph.translators.common.cluster import REFUSALS, synced
 from volgraph.translators.common.missed_changes import (
     ALIKE_NS,
     CLOCKS_DIFFER_NS,
@@ -41,6 +42,8 @@ from ..read.lookup import disagree, lookup
 from ..replica_set import ReplicaSet
 from ..scan import probe, walk
 from ..superblock import ResyncMarker
+
+log = get_logger("afr")
 
 # --- detection of outdated local replicas -----------------------------------------------------------------------------
 # If the other replicas went offline before a returning replica is healed, a newly started client would take it for
@@ -84,7 +87,7 @@ async def remember_blamed_copy(afr: ReplicaSet) -> None:
 
     A client that has read the newer files must not get the older ones when the disks are swapped.
     """
-    with suppress(OSError):
+    with ignoring(log):
         marked = sorted(await afr.healer.marked() or ())[:LOOKED_AT_MAX]
         async with aclosing(copies_with_counters(afr, marked)) as found:
             async for _, copies in found:
@@ -175,12 +178,12 @@ class ResyncMarkers:
             afr.tasks.start_daemon(remember_blamed_copy(afr))
 
     async def _mark_both_outdated(self) -> None:
-        with suppress(OSError):
+        with ignoring(log):
             for child in sorted(await outdated_ignoring_conflicts(self._afr)):
                 await self._mark_unless_only_damaged(child, frozenset(range(len(self._members))) - {child})
 
     async def _mark_unless_only_damaged(self, child: int, newer: frozenset[int]) -> None:
-        with suppress(OSError):
+        with ignoring(log):
             if await lacks_only_damaged(self._afr, child):
                 return
         await self.mark_outdated(child, newer)
@@ -194,7 +197,7 @@ class ResyncMarkers:
 
     async def mark_outdated(self, child: int, sources: Collection[int]) -> None:
         """Mark a replica as outdated. If it cannot store the marker, it is used as before."""
-        with suppress(OSError):
+        with ignoring(log):
             await self._mark(child, ResyncMarker(self._names(sources), all_blamed=True, is_outdated=True))
             if await nothing_is_pending(self._afr):  # another client healed everything meanwhile
                 await self.end([child])
@@ -211,7 +214,7 @@ class ResyncMarkers:
         A replica that cannot store the marker is rejected only while the others are present.
         """
         try:
-            with suppress(OSError):
+            with ignoring(log):
                 root = (await self._afr.children[child].lookup(self._afr.replicas.own_call(), ROOT_LOC)).iatt
                 marker = ResyncMarker(self._names(sources), max(0, root.ctime_ns), all_blamed=True, is_outdated=True)
                 await self._mark(child, marker, os.XATTR_CREATE)
@@ -261,7 +264,7 @@ class ResyncMarkers:
 
     async def _read_outdated_marker(self, child: int) -> ResyncMarker | None:
         """Read the replica's outdated marker, which another client may have set in the meantime."""
-        with suppress(OSError):
+        with ignoring(log):
             marker = (await self._afr.replicas.root(child).load("resync")).resync
             return marker if marker is not None and marker.is_outdated else None
         return None
@@ -342,9 +345,7 @@ class LastUse:
 
 
 async def last_use(afr: ReplicaSet, child: int) -> LastUse:
-    time_ns = 0
-    with suppress(OSError):
-        time_ns = (await afr.replicas.root(child).load("last_used_ns")).last_used_ns
+    time_ns = (await afr.replicas.root(child).load("last_used_ns")).last_used_ns
     if not time_ns:
         return LastUse()
     at_the_top = await list_directory(afr.children[child], afr.replicas.own_call(), ROOT_GFID)
@@ -389,11 +390,16 @@ async def _touched(afr: ReplicaSet, child: int, used_ns: int) -> Collection[Gfid
 
 
 async def _handle_time(afr: ReplicaSet, child: int, file: Iatt) -> int:
-    """Return the ctime of the directory with a file's handle, or the file's own if the brick has no handles."""
-    with suppress(OSError):
+    """Return the ctime of the directory with a file's handle, or the file's own if the brick has no handles.
+
+    Return 0 after any other error, so that the file counts as edited and is not overwritten.
+    """
+    try:
         reply = await afr.children[child].getxattr(afr.replicas.own_call(), Loc(file.gfid), HANDLE_TIME_KEY)
-        return int(reply.values[HANDLE_TIME_KEY])
-    return file.ctime_ns
+    except OSError as error:
+        log_ignored(log, error)
+        return file.ctime_ns if error.errno in (errno.ENODATA, *REFUSALS) else 0
+    return int(reply.values[HANDLE_TIME_KEY])
 
 
 async def _root_as_restored(afr: ReplicaSet, child: int) -> Iatt:
@@ -570,6 +576,6 @@ async def watch(afr: ReplicaSet) -> None:
         # The counters of a change in flight may not be on disk yet.
         if not afr.replicas.in_flight and not afr.eager_locks.any_open and await nothing_is_pending(afr):
             afr.outdated.healed(behind, HealReport())
-            with suppress(OSError):
+            with ignoring(log):
                 await afr.resync_markers.clear_outdated()
     afr.outdated.is_watched = False

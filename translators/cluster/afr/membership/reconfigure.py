@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from contextlib import suppress
 from typing import Any
 
 import anyio.lowlevel
@@ -21,12 +20,12 @@ from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Remote, find
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.helpers import entries_of as list_entries
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.graph.status.diagnosis import causes, diagnose
 from volgraph.translators.cluster.merge import prepare_merge
-from volgraph.translators.common.cluster import synced
+from volgraph.translators.common.cluster import REFUSALS, synced
 from volgraph.translators.common.missed_changes import NOTHING
 from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, Request
 from volgraph.translators.storage.changelog import AFR_PREFIX
@@ -261,7 +260,7 @@ async def same_brick(afr: ReplicaSet, child: int) -> str:
     refused through the other. This test writes nothing, and distinguishes a disk from its clone.
     """
     lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:{afr.seams.new_gfid().text}"
-    with suppress(OSError):  # a child that cannot lock cannot be tested
+    with ignoring(log, *REFUSALS, errno.ENOSYS, errno.EAGAIN):  # a child that cannot lock cannot be tested
         async with held(afr, [child], afr.replicas.own_call(), lock, domain, wait=False):
             for other, node in enumerate(afr.children):
                 try:
@@ -271,6 +270,7 @@ async def same_brick(afr: ReplicaSet, child: int) -> str:
                 except OSError as error:
                     if error.errno == errno.EAGAIN:
                         return node.name
+                    log_ignored(log, error)
     return ""
 
 
@@ -443,8 +443,7 @@ async def _tombstones(afr: ReplicaSet, children: Collection[int]) -> Tombstones:
     """Return the union of the tombstones on these roots."""
     found = dict[bytes, int]()
     for child in sorted(children):
-        with suppress(OSError):
-            found |= (await afr.replicas.root(child).load("tombstones")).tombstones
+        found |= (await afr.replicas.root(child).load("tombstones")).tombstones
     return found
 
 
@@ -759,7 +758,7 @@ async def _remove_from_lists(
             },
         )
         for position in sorted(numbers.keys() - range(len(left))):
-            with suppress(OSError):  # another client may have removed it first
+            with ignoring(log, errno.ENODATA):  # another client may have removed it first
                 await root.erase("generations", position)
         await synced(root.node)
     for child in others:

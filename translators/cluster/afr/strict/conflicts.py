@@ -10,11 +10,10 @@ import errno
 import os
 import stat
 from collections.abc import Sequence
-from contextlib import suppress
 
 from volgraph.graph import Fd, Iatt, Loc, NewAttributes, fail
 from volgraph.graph.healing import Resolution
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.sparse import copy_sparse
 
 from ..heal.compare import compare_bytes
@@ -86,7 +85,7 @@ async def _save(afr: ReplicaSet, replica: int, iatt: Iatt) -> None:
         await afr.fsync(call, Fd(gfid, os.O_RDWR), 0)
         await afr.fsyncdir(call, Fd(loc.parent, is_dir=True), 0)
     except OSError:
-        with suppress(OSError):
+        with ignoring(log):
             await afr.unlink(call, loc)
         raise
     log.warning("%s: saved the copy on %s as %r", afr.name, node.name, os.fsdecode(loc.name))

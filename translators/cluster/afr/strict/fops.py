@@ -6,7 +6,6 @@ import errno
 import inspect
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
 from functools import partial
 from stat import S_ISVTX
 from typing import Any, TypeVar
@@ -39,6 +38,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.errors import is_outcome_unknown
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.translator import FopTable
 from volgraph.graph.xdata import DRIFT_KEY, MISSED_KEY, SETTLE_KEY, SUSPECT_KEY
 
@@ -52,6 +52,8 @@ from ..txn.inode_write import with_current_time
 from .holds import Hold
 from .reads import LOOKUPS_MAX
 from .transaction import Transaction
+
+log = get_logger("afr")
 
 R = TypeVar("R")
 T = TypeVar("T", Loc, Fd)
@@ -357,7 +359,7 @@ class StrictFops:
     async def _current_attributes(self, call: Call, iatt: Iatt) -> Iatt:
         """Replace attributes that came from a replica of the directory, whose copy of the file may be stale."""
         if call.attributes and not iatt.is_dir and not self._afr.replicas.all_good(iatt.gfid):
-            with suppress(OSError):  # the change itself has succeeded
+            with ignoring(log):  # the change itself has succeeded
                 return (await self._reader.lookup(call.with_xdata(None), Loc(iatt.gfid))).iatt
         return iatt
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import suppress
 from typing import TypeVar
 
 import attrs
@@ -32,6 +31,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.features import HintedLoc, lookup_components, lookup_path
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.xdata import SETTLE_KEY
 
@@ -46,6 +46,8 @@ from .holds import Outcomes, Seen, ask_each, copies_in, inspecting, seen_in
 from .recovery import Recovery, is_named
 from .sweep import Sweeper
 from .transaction import Claim, Holds, Transaction
+
+log = get_logger("afr")
 
 R = TypeVar("R")
 
@@ -216,7 +218,7 @@ class Reader:
         counts = self._learn_links(gfid, await self._holds.inspect(gfid))
         if len(counts) > 1 and self._links_healed_in != epoch:
             self._links_healed_in = epoch
-            with suppress(OSError):  # the healer reports it, and it may not concern this file
+            with ignoring(log):  # the healer reports it, and it may not concern this file
                 await self._recovery.heal_directories()
                 await self._sweeper.sweep()  # a removed directory may still have entries
             counts = self._learn_links(gfid, await self._holds.inspect(gfid))
