@@ -6,32 +6,39 @@
 | INFO | each change of a replica's state, and each decision that overwrites or removes a copy, with its reason |
 | DEBUG | the other heals, and suppressed errors |
 
-A message may contain file names and a peer's text, because the loggers escape it. It must never contain file contents,
-xattr values or secrets.
+Pass file names and a peer's text as arguments, which the loggers escape. Never log file contents, xattr values or
+secrets.
 """
 
 from __future__ import annotations
 
 import logging
 import sys
+from collections.abc import Iterable
 from types import FrameType
 
 
 def get_logger(area: str = "") -> logging.Logger:
-    """Return the logger `volgraph.AREA`, or `volgraph` itself. Its messages reach every handler escaped."""
+    """Return the logger `volgraph.AREA`, or `volgraph` itself. It escapes the arguments of its messages."""
     log = logging.getLogger(f"volgraph.{area}" if area else "volgraph")
-    log.addFilter(_escape_message)  # on each logger, because filters are not inherited
+    log.addFilter(_escape_arguments)  # on each logger, because filters are not inherited
     return log
 
 
-def _escape_message(record: logging.LogRecord) -> bool:
+def _escape_arguments(record: logging.LogRecord) -> bool:
     try:
         message = record.getMessage()
     except (TypeError, ValueError):
         return True  # the handler reports a bad format, which must not fail the caller
-    if not message.isprintable():
-        record.msg, record.args = visible(message), ()
+    if not message.isprintable() and isinstance(record.args, tuple):
+        record.args = tuple(each if str(each).isprintable() else visible(str(each)) for each in record.args)
     return True
+
+
+def warn_lines(log: logging.Logger, lines: Iterable[str], *, exc_info: bool = False) -> None:
+    """Log several lines, such as a problem and its hints, as one warning."""
+    arguments = tuple(lines)
+    log.warning("\n".join("%s" for _ in arguments), *arguments, exc_info=exc_info, stacklevel=2)
 
 
 def visible(text: str) -> str:

@@ -15,7 +15,7 @@ from typing import NoReturn, ParamSpec, TypeAlias
 from volgraph.graph import Graph, Seams, State, Translator, all_that_is_wrong, fail, link
 from volgraph.graph.graph import Origin
 from volgraph.graph.link import check
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, warn_lines
 from volgraph.graph.status.diagnosis import absences, not_up
 from volgraph.graph.status.text import lines
 from volgraph.volspec import Dialect, Params, Spec, SpecError, load, parse
@@ -340,4 +340,4 @@ def _location(source: StrPath | Spec, spec: Spec) -> str:
 async def warn_of_missing_replicas(graph: Graph) -> None:
     """Log one warning that names all inactive members and misplaced nodes, which would otherwise go unnoticed."""
     if problems := await absences(graph.nodes):
-        log.warning("%s", "\n".join(lines(*problems, spec=spec_words(graph))))
+        warn_lines(log, lines(*problems, spec=spec_words(graph)))

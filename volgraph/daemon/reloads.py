@@ -26,7 +26,7 @@ import anyio
 from volgraph.graph import Graph, State
 from volgraph.graph._attrs import frozen
 from volgraph.graph.graph import Origin, exported_volume
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, warn_lines
 from volgraph.graph.status import Code, Impact, Problem, Remedy, SpecWords, refusal
 from volgraph.graph.status.probe import with_problems
 from volgraph.graph.status.text import lines, other_notes, remedies_of
@@ -182,7 +182,7 @@ class Reloader:
         except Exception as error:
             why = _explained(error, words)
             is_bug = not isinstance(error, OSError | SpecError)
-            log.warning("%s is refused, and the old spec stays in use:\n%s", source, "\n".join(why), exc_info=is_bug)
+            warn_lines(log, [f"{source} is refused, and the old spec stays in use:", *why], exc_info=is_bug)
             return {"reloaded": False, "refused": True, "lines": [*why, *warnings]}
         log.warning("%s is reloaded" if changed else "%s is unchanged", source)
         if self._server is not None:
@@ -192,7 +192,7 @@ class Reloader:
     async def log_edit(self) -> None:
         """Warn if the spec's file has changed since it was read, as while a keeper waited for the bricks."""
         if (problem := await self._edit(self._origin.source)) is not None:
-            log.warning("%s", "\n".join(lines(problem)))
+            warn_lines(log, lines(problem))
 
     async def _edit(self, name: str) -> Problem | None:
         """Return the problem to report if the spec's file differs from the running spec."""

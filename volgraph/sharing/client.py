@@ -43,7 +43,7 @@ from volgraph.graph import (
 from volgraph.graph.admin import Attached, DiskBusy
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import Warn, exported_volume
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, warn_lines
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Problem, Remedy, refusal
 from volgraph.graph.status.text import lines
@@ -308,7 +308,7 @@ class FailoverClient(Translator, Attached):
         """The next owner may have other replicas than the last one, and the log of `volgraph keep` is discarded."""
         if problems := await self.absences():
             assert isinstance(self.graph, Graph)
-            log.warning("%s", "\n".join(lines(*problems, spec=spec_words(self.graph))))
+            warn_lines(log, lines(*problems, spec=spec_words(self.graph)))
 
     @property
     def _waits_for_owner(self) -> bool:

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from volgraph.graph.logs import get_logger, ignoring, log_ignored
+from volgraph.graph.logs import get_logger, ignoring, log_ignored, warn_lines
 
 log = get_logger("example")
 
@@ -38,3 +38,8 @@ def test_ignored_error_is_logged_with_its_function(caplog):
 def test_ignoring_propagates_errors_that_it_was_not_given(error):
     with pytest.raises(type(error)), ignoring(log, errno.ENOENT):
         raise error
+
+
+def test_hints_keep_their_own_lines_in_a_warning(caplog):
+    warn_lines(log, ["/a\nb is 100% full", "hint: free some space"])
+    assert caplog.messages[0].splitlines() == [r"/a\nb is 100% full", "hint: free some space"]
