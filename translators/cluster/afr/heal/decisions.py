@@ -26,6 +26,7 @@ log = get_logger("afr")
 class Step(Enum):
     """What a heal does. A step that overwrites, moves or removes something is logged at INFO."""
 
+    OVERWRITE = logging.INFO, "overwriting {path} on {sinks} from {source}"
     OVERWRITE_DATA = logging.INFO, "overwriting the contents of {path} on {sinks} from {source}"
     OVERWRITE_METADATA = logging.INFO, "overwriting the attributes of {path} on {sinks} from {source}"
     REMOVE = logging.INFO, "removing {path} on {sinks} to match {source}"
@@ -36,6 +37,8 @@ class Step(Enum):
     DROP_DATA = logging.INFO, "dropping the contents of {path} on {sinks}, and keeping those on {source}"
     ADOPT = logging.INFO, "treating {path} on {sinks} as a version of the one on {source}"
     EXCLUDE = logging.INFO, "excluding {sinks} from a write to {path}, in favour of {source}"
+    SET_ASIDE = logging.WARNING, "setting aside {path} on {sinks}"
+    CHOOSE = logging.WARNING, "the copies of {path} differ; {source} is the source for {sinks}"
     CREATE = logging.DEBUG, "creating {path} on {sinks} from {source}"
     FILL_DATA = logging.DEBUG, "copying the contents of {path} to {sinks} from {source}"
     FILL_METADATA = logging.DEBUG, "copying the attributes of {path} to {sinks} from {source}"

@@ -41,6 +41,7 @@ class StrictAdmin(AfrAdmin):
         since_accept, healer.after_accept = healer.after_accept or (), None
         with afr.walks.counting():
             report = await healer.run(run, None if request.scope is None else await self._objects_in(request.scope))
+        await afr.heal_log.flush()
         if not report.clean:
             request.progress(HealReport([], report.pending, report.split_brain, report.failed))
         return attrs.evolve(report, healed=[item for each in (*since_accept, report) for item in each.healed])

@@ -18,10 +18,11 @@ from volgraph.graph.sparse import copy_sparse
 
 from ..heal.compare import compare_bytes
 from ..heal.conflict_copies import conflict_names, record_conflict_copies
+from ..heal.decisions import Step
 from ..listing import list_directory
 from ..replica_set import ReplicaSet
 from ..scan import GfidLocator, find_on
-from .survey import Survey, names
+from .survey import Survey
 
 log = get_logger("afr")
 
@@ -55,9 +56,7 @@ async def choose_source(
             has_data = pair[loser].is_file and pair[loser].size
             if has_data and not (await compare_bytes(afr, afr.replicas.own_call(), pair)).alike:
                 await _save(afr, loser, pair[loser])
-    log.warning(
-        "%s: the copies of %s differ; %s is the source: %s", afr.name, found.gfid.text, *names(afr, [source]), why
-    )
+    afr.heal_log.record(Step.CHOOSE, Loc(found.gfid), frozenset[int]().union(*groups) - winners, [source], why)
     return source
 
 

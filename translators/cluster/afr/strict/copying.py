@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, XattropKind, fail
 from volgraph.graph.helpers import entries_of, read_in_full
-from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import open_window, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.sparse import next_data
@@ -22,14 +21,13 @@ from volgraph.translators.storage.changelog import XATTROP, marked
 
 from ..changelog import ZEROS, Update
 from ..heal.compare import ENTRIES_PER_CALL, PATH_MAX, own_xattrs
+from ..heal.decisions import Step
 from ..journal import journal_from_above
 from ..read.inspection import ABSENT
 from . import rules
 from .holds import DIRTY_KEY, ONE, Hold, QuorumLost, ask_each, inspecting, seen_in
 from .rules import Action, Record
 from .transaction import Transaction
-
-log = get_logger("afr")
 
 BLOCK_BYTES = 256 << 10
 BLOCKS_IN_FLIGHT = 8
@@ -63,11 +61,11 @@ async def find(hold: Hold, replica: int, loc: Loc) -> tuple[Iatt, CopyState] | N
     return reply.iatt, CopyState.unpack((reply.xdata or {}).get(STRICT_KEY))
 
 
-async def park(hold: Hold, replica: int, name: bytes, is_dir: bool) -> None:
+async def park(hold: Hold, replica: int, name: bytes, is_dir: bool, sources: Collection[int] = ()) -> None:
     """Remove an entry from one copy of a directory."""
     call, loc = hold.call.with_xdata(Request.FORCE.xdata), Loc(parent=hold.gfid, name=name)
-    where = hold.afr.name, name, hold.gfid.text, hold.afr.replicas.name_of(replica)
-    log.info("%s: removing the entry %r of %s on %s: the volume does not have it there", *where)
+    rule = "it was removed, replaced or moved, or was never committed"
+    hold.afr.heal_log.record(Step.REMOVE, loc, [replica], sources, rule)
     await hold.ask(replica, lambda node: node.rmdir(call, loc) if is_dir else node.unlink(call, loc))
 
 
@@ -79,8 +77,7 @@ async def own_entries(hold: Hold, replica: int) -> dict[bytes, Iatt]:
         if (found := await find(hold, replica, loc)) is not None:
             entries[loc.name] = found[0]
             return
-        where = hold.afr.name, loc.name, hold.gfid.text, hold.afr.replicas.name_of(replica)
-        log.warning("%s: setting aside the entry %r of %s on %s: it was added directly on the brick", *where)
+        hold.afr.heal_log.record(Step.SET_ASIDE, loc, [replica], (), "it was added directly on the brick")
         await hold.ask(replica, lambda node: node.unlink(force, loc))
 
     for entry in await hold.ask(replica, lambda node: entries_of(node, hold.call, hold.gfid, True)):
@@ -130,6 +127,8 @@ class Copier:
     def __init__(self, transaction: Transaction, hold: Hold, source: int) -> None:
         self._transaction, self._hold, self.source = transaction, hold, source
         self._call, self._fd = hold.call, Fd(hold.gfid)
+        self._records = {replica: copy.record for replica, copy in hold.copies.items()}
+        """As they were before the recovery changed them."""
         self._images: dict[int, Image] = {}
         self._equal: dict[frozenset[int], bool] = {}
         self.created: list[Gfid] = []
@@ -203,10 +202,9 @@ class Copier:
                     raise
 
     async def overwrite(self, sink: int) -> None:
-        hold, name_of = self._hold, self._hold.afr.replicas.name_of
-        facts = hold.afr.name, hold.gfid.text, name_of(sink), hold.seen[sink].copy.record.term, name_of(self.source)
-        log.info("%s: overwriting %s on %s (term %d) from %s, which has the newest term", *facts)
+        hold = self._hold
         good, old = await self.image(self.source), await self.image(sink)
+        self._log_overwrite(sink, good, old)
         if good.iatt.is_dir:
             await self.set_entries(sink, old.entries, good.entries)
         elif good.iatt.is_file:
@@ -216,6 +214,24 @@ class Copier:
                 async for offset in offsets:
                     await window.start(partial(self._copy_block, sink, offset, offset >= old.iatt.size))
         await self._copy_attributes(sink, good, old)
+
+    def _log_overwrite(self, sink: int, good: Image, old: Image) -> None:
+        afr = self._hold.afr
+        stale, newest = (self._records.get(each, Record(partial=True)) for each in (sink, self.source))
+        name = afr.replicas.name_of(sink)
+        if stale.partial:
+            rule = f"the copy on {name} is incomplete, or its disk was accepted again"
+        elif stale.term < newest.term:
+            rule = f"{name} missed changes (it has term {stale.term}, and the newest is {newest.term})"
+        else:
+            rule = "copies of the same term differ, after an interrupted change or a change on a brick"
+        is_new = stale.partial and not (old.iatt.is_file and old.iatt.size)
+        if good.iatt.is_file:
+            step = Step.FILL_DATA if is_new else Step.OVERWRITE
+        else:  # `park` logs each entry that a directory loses
+            ours, theirs = ((each.iatt.mode, each.iatt.uid, each.iatt.gid, each.xattrs) for each in (old, good))
+            step = Step.FILL_METADATA if is_new or ours == theirs else Step.OVERWRITE_METADATA
+        afr.heal_log.record(step, self._hold.loc, [sink], [self.source], rule)
 
     # --- out-of-band changes ------------------------------------------------------------------------------------------
 
@@ -261,8 +277,7 @@ class Copier:
     async def save_edit(self, sink: int) -> None:
         hold = self._hold
         if (await self.image(sink)).is_edited:
-            where = hold.afr.name, hold.gfid.text, hold.afr.replicas.name_of(sink)
-            log.warning("%s: setting aside the copy of %s on %s: it was edited directly on the brick", *where)
+            hold.afr.heal_log.record(Step.SET_ASIDE, hold.loc, [sink], (), "it was edited directly on the brick")
             await hold.ask(sink, partial(set_aside, self._call, hold.gfid))
 
     # --- data ---------------------------------------------------------------------------------------------------------
@@ -350,7 +365,10 @@ class Copier:
                 else:
                     await self._link(replica, name, new[name].gfid)
 
-        await run_concurrently(lambda name: park(hold, replica, name, old[name].is_dir), sorted(old.keys() - kept))
+        async def remove(name: bytes) -> None:
+            await park(hold, replica, name, old[name].is_dir, {self.source} - {replica})
+
+        await run_concurrently(remove, sorted(old.keys() - kept))
         await run_concurrently(add, sorted(new.keys() - kept))
         states = [await self._state(replica, gfid) for gfid in elsewhere.values()]
         self._transaction.require([state.parent for state in states if not state.parked])
