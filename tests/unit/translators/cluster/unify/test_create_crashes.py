@@ -6,6 +6,7 @@ from collections.abc import Callable
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -14,6 +15,7 @@ from tests.proofs.power_loss.failing_disk import FailingDisk, SickDisk
 from tests.support.cluster.unify_bench import pool
 from tests.support.storage.sick import seams_with
 from volgraph.admin import admin_of
+from volgraph.translators import Posix
 from volgraph.translators.storage.posix.disk.diagnose import CHANGING_CALLS
 
 pytestmark = pytest.mark.anyio
@@ -117,7 +119,9 @@ class FullOnWriteDisk(FailingDisk):
 
 
 @pytest.mark.parametrize(("code", "done"), [(errno.EIO, False), (errno.EIO, True), (errno.ENOSPC, False)])
-async def test_create_is_atomic_when_any_system_call_fails(tmp_path: Path, code: int, done: bool) -> None:
+async def test_create_is_atomic_when_any_system_call_fails(tmp_path: Path, code: int, done: bool, monkeypatch) -> None:
+    # An EIO starts a health check on another thread, which could take the fault that is meant for the next create.
+    monkeypatch.setattr(Posix, "check_health", AsyncMock())
     disk = FullOnWriteDisk()
     async with volgraph.open(pool(tmp_path), seams=seams_with(disk)) as vol:
         await warm_up(vol)
