@@ -1,0 +1,83 @@
+"""The log of long-running commands: replica states, heal decisions and `--log-level`."""
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.commands import VOLGRAPH, command
+from tests.support.paths import ROOT
+from tests.support.waiting import HANG_SECONDS, wait_until
+from volgraph import open_sync
+from volgraph.cli import JOBS, SERVICES
+
+HOSTILE_NAME = "/old\nINFO forged\x1b[2J"
+
+
+@pytest.fixture(params=[(), ("--strict",)], ids=["default", "strict-writes"])
+def stale_replica(request, tmp_path, monkeypatch):
+    """A mirror whose replica c has missed a write, a removal and a creation."""
+    monkeypatch.chdir(tmp_path)
+    assert command("init", *request.param, "m.vol", "a", "b", "c").returncode == 0
+    with open_sync("m.vol") as volume:
+        volume.mkdir("/notes")
+        volume.write_bytes("/notes/plan.txt", b"confidential draft")
+        volume.write_bytes(HOSTILE_NAME, b"confidential")
+    Path("c").rename("unplugged")
+    with open_sync("m.vol") as volume:
+        with volume.open("/notes/plan.txt", "r+b") as file:
+            file.write(b"confidential final")
+        volume.unlink(HOSTILE_NAME)
+        volume.write_bytes("/created", b"confidential")
+    Path("unplugged").rename("c")
+
+
+@pytest.mark.usefixtures("stale_replica")
+@pytest.mark.parametrize("level", ["warning", "INFO", "debug"])
+def test_heal_logs_overwrites_at_info_and_creations_at_debug(level):
+    result = command("heal", "--log-level", level, "m.vol")
+    assert result.returncode == 0
+    assert bool(re.search(r"INFO .*overwriting .*/notes/plan.txt on c from [ab].*: ", result.stderr)) == (
+        level != "warning"
+    )
+    assert (r"removing /old\nINFO forged\x1b[2J on c" in result.stderr) == (level != "warning")
+    assert ("/created" in result.stderr) == (level == "debug")
+    assert "confidential" not in result.stderr
+
+
+@pytest.mark.usefixtures("stale_replica")
+def test_keeper_logs_replica_states_and_overwrites_by_default(request):
+    log = Path("keep.log")
+    Path("c").rename("unplugged")
+    with (
+        log.open("w") as output,
+        subprocess.Popen([*VOLGRAPH, "keep", "m.vol"], stdout=output, stderr=output) as keeper,
+    ):
+        try:
+            wait_until(lambda: "keeping" in log.read_text(), "the keeper starts")
+            Path("unplugged").rename("c")
+            wait_until(lambda: re.search("overwriting .*plan.txt on c", log.read_text()), "the heal is logged")
+        finally:
+            keeper.terminate()
+    assert keeper.wait(HANG_SECONDS) == 0
+    states = re.findall(r"INFO mirror: replica (\w): \w+ -> (\w+): \w", log.read_text())
+    assert states == [("c", "down"), ("c", "probing"), ("c", "standby"), ("c", "online")]
+    if request.node.callspec.id == "default":
+        examples = re.findall(
+            r"^[\d :,-]+(INFO .*)", (ROOT / "docs/guide/troubleshooting.md").read_text(), re.MULTILINE
+        )
+        assert examples, log.read_text()
+        assert [line for line in examples if line not in log.read_text()] == []
+
+
+@pytest.mark.parametrize("name", [*SERVICES, *JOBS])
+def test_unknown_log_level_is_refused_with_the_choices(name):
+    result = command(name, "--log-level", "loud")
+    assert result.returncode == 2
+    assert "debug" in result.stderr
+
+
+@pytest.mark.parametrize("words", [("restore", "--l"), ("heal", "--lo")])
+def test_log_level_does_not_make_abbreviated_options_ambiguous(words):
+    assert command(*words, "--help").returncode == 0
