@@ -240,7 +240,7 @@ async def test_disk_loss_is_logged_once_by_mirror_and_brick(tmp_path: Path, caps
     for name in "ab":
         (tmp_path / name).mkdir()
     a, b = (Posix(name, directory=str(tmp_path / name)) for name in "ab")
-    with logging_to_stderr():
+    with logging_to_stderr("warning"):
         async with volgraph.open(Afr("mirror", [a, b])):
             b.go_down("gone")
         logging.getLogger("volgraph.posix").warning("a is down: gone")

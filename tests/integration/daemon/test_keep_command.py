@@ -26,6 +26,8 @@ from volgraph.graph import link
 from volgraph.volspec import parse
 
 EVENT = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} [A-Z]+ (.*)")
+DECISION = re.compile(r" INFO \S+: ")
+"""The lines that test_log.py checks."""
 RECORDER = (
     "import os; print({k: v for k, v in os.environ.items() if k.startswith('VOLGRAPH_')}, file=open('events', 'a'))"
 )
@@ -54,6 +56,8 @@ class Keep:
         for line in self.process.stderr:
             match = EVENT.fullmatch(line.rstrip("\n"))
             assert match, line
+            if DECISION.search(line):
+                continue
             found.append(match[1])
             if text in line:
                 return found

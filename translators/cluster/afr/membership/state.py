@@ -49,7 +49,7 @@ class Event(Enum):
     ADMIT = "its disk belongs to this mirror"
     REJECT = "its disk cannot be used"
     RECHECK = "its disk must be checked again"
-    CURRENT = "the admitted replicas have every change that it is known to have missed"
+    CURRENT = "any change that it is known to have missed can be healed"
     OUTDATED = "it has missed a change that no admitted replica has"
     LATE = "it did not reply within laggard-timeout after a quorum had"
     CAUGHT_UP = "it has replied to all outstanding requests"
