@@ -289,19 +289,19 @@ class TreeSearch:
 
     def __init__(self, child: Translator, call: Call) -> None:
         self._walk = walk([child], call)
-        self._places = dict[Gfid, Loc]()
+        self.places = dict[Gfid, Loc]()
         self._turn = anyio.Lock(fast_acquire=True)  # overlapping heals share the search
 
     async def find(self, gfid: Gfid, names_max: float = math.inf) -> Loc | None:
         """Continue until the object is found or `names_max` objects are known. Return its location or None."""
         async with self._turn:
-            while gfid not in self._places and len(self._places) < names_max:
+            while gfid not in self.places and len(self.places) < names_max:
                 if (directory := await anext(self._walk, None)) is None:
                     break
                 for entry in directory.entries:
                     if entry.iatt is not None:
-                        self._places.setdefault(entry.iatt.gfid, Loc(parent=directory.gfid, name=entry.name))
-        return self._places.get(gfid)
+                        self.places.setdefault(entry.iatt.gfid, Loc(parent=directory.gfid, name=entry.name))
+        return self.places.get(gfid)
 
 
 @define(eq=False)
@@ -322,6 +322,10 @@ class GfidLocator:
             if place is not None and await is_at(child, call, place, gfid):
                 return place
         raise fail(errno.ENOENT, f"{child.name} has no directory entry for {gfid.text}")
+
+    def last_seen(self, child: Translator, gfid: Gfid) -> Loc | None:
+        """Return where an earlier search has passed the object, without any fop."""
+        return self._searches[child].places.get(gfid) if child in self._searches else None
 
     async def find_bounded(self, child: Translator, call: Call, gfid: Gfid) -> Loc | None:
         """Return a location of the object in this heal, or None if it is not among the first `QUICK_SEARCH_NAMES`."""

@@ -78,7 +78,8 @@ from ..reconcile.inode import may_hide_an_edit
 from ..replica_set import ReplicaSet
 from .compare import xattrs_to_share
 from .context import HealContext, HealedFile, lacking
-from .data import SETID_BITS, wrote_all
+from .data import SETID_BITS, log_data_heal, log_metadata_heal, wrote_all
+from .decisions import IS_MISSING, Step
 from .renames import find_missing_name
 from .run import Run
 
@@ -354,6 +355,9 @@ class Batch:
         files = await self._locked(files, self.afr.name)
         files = [file for file in await self._inspected(files) if self._is_flagged(file)]
         files = await self._each(files, self._journal_heal_targets)
+        if Step.OVERWRITE_DATA.is_logged:
+            for file in files:
+                self._log(file)
         files = await self._each(files, self._shorten)
         files = await self._each(files, self._write)
         files = [file for file in files if all(wrote_all(each, len(file.need.data or b"")) for each in file.answers)]
@@ -363,6 +367,14 @@ class Batch:
         await self.unlock(new, self.afr.name)
         await self.unlock([file for file in new if file not in files])
         self.files = [file for file in self.files if file.locked]
+
+    def _log(self, file: SmallFile) -> None:
+        healing, need = file.healing, file.need
+        source = min(need.sources - healing.file_arbiters)
+        healing.created_on = self.run.findings.empty_files.get(healing.gfid, ())
+        if need.data is not None:
+            log_data_heal(healing, source, need.to_write)
+        log_metadata_heal(healing, source, need.xattrs.keys())
 
     def _file(self, gfid: Gfid, locked_on: Collection[int]) -> SmallFile:
         """Add a file to the batch."""
@@ -484,6 +496,8 @@ class Batch:
             pre_image = pre_images.get(self.afr.replicas.keys.tag(child), pre_images.get(ALL_REPLICAS))
             if not await matches_journal(self.afr, child, file.healing.copies, pre_image):
                 return False
+            if pre_image is not None and pre_image.is_ours:
+                file.healing.heal_targets |= {child}
         return await find_missing_name(file.healing, min(file.need.sources), file.need.to_write) is None
 
     # --- steps for one file ------------------------------------------------------------------------------------------
@@ -692,6 +706,9 @@ class MissingFiles(Batch):
         errors = {answer.errno for file in files for answer in file.answers if not answer.ok}
         self._refused = bool(errors & {errno.EOPNOTSUPP, errno.ENOSYS})
         self.run.findings.cannot_create_with_data = errno.ENOSYS in errors
+        for file in complete:
+            place = self._missing[file.healing.gfid].place
+            self.afr.heal_log.record(Step.CREATE, place, file.need.sinks, file.need.sources, IS_MISSING)
         self.run.pace.account_bytes(sum(len(file.need.data or b"") for file in complete))
         await self.unlock(new, self.afr.name)
         await self.unlock([file for file in new if file not in complete])
@@ -831,6 +848,7 @@ class DirectCopy:
                             made.add((file.place.name, child))
                             self.begun.add(file.gfid)
                         self.files.append(file)
+                        self.afr.heal_log.record(Step.CREATE, file.place, file.sinks, file.sources, IS_MISSING)
         finally:
             for session in self._sessions:
                 session.discard_staged()

@@ -31,6 +31,7 @@ from ..report import on_replicas
 from ..superblock import EVERY, ConflictCopy
 from .compare import PATH_MAX, own_xattrs
 from .context import HealContext
+from .decisions import Step
 
 # --- the list of conflict copies --------------------------------------------------------------------------------------
 # The list is stored on the root of each replica. A conflict copy is added before it gets its name, so that no crash
@@ -156,7 +157,7 @@ async def _renamed(healing: HealContext, child: int, name: bytes, new: bytes) ->
     return new
 
 
-async def save_data_as_conflict(healing: HealContext, child: int) -> Gfid:
+async def save_data_as_conflict(healing: HealContext, child: int, winners: Collection[int], rule: str) -> Gfid:
     """Save a replica's contents of a file as a conflict copy, before they are overwritten.
 
     Return the parent directory, which needs healing because the other replicas lack the new entry. After ENOSPC nothing
@@ -175,23 +176,31 @@ async def save_data_as_conflict(healing: HealContext, child: int) -> Gfid:
         what = f"cannot save a conflict copy of {iatt.size:,} bytes on {healing.name(child)}"
         failure = OSError(error.errno, f"{what}: {os.strerror(error.errno)}")
         raise on_replicas(failure, [(healing.name(child), error.errno)]) from error
+    log_saved(healing, child, place, conflict_entry.name, winners, rule)
     healing.afr.replicas.invalidate(place.parent)
     return place.parent
 
 
-async def replace_symlink(healing: HealContext, child: int, target: bytes, discard: bool) -> Gfid:
+def log_saved(healing: HealContext, child: int, place: Loc, name: bytes, winners: Collection[int], rule: str) -> None:
+    """Log that a replica's object at `place` is now the conflict copy `name`."""
+    healing.afr.heal_log.record(Step.SAVE, place, [child], winners, f"{rule}; the copy is {os.fsdecode(name)}")
+
+
+async def replace_symlink(healing: HealContext, child: int, source: int, target: bytes, rule: str) -> Gfid:
     """Change the target of a symlink on one replica. Return its parent directory, which needs healing.
 
-    No fop changes a target, so the symlink is recreated. The old one is saved as a conflict copy unless `discard` is
-    set.
+    No fop changes a target, so the symlink is recreated. The old one is saved as a conflict copy unless the policy
+    discards it.
     """
     place = await healing.place_on(child)
     node, call = healing.child(child), healing.call
-    if not discard:
+    if not healing.policy.discard:
         old = (await node.readlink(call, healing.loc, PATH_MAX)).target
         conflict_entry = Loc(parent=place.parent, name=await _free_name(healing, child, place))
         await _journal_missing_entry(healing, child, conflict_entry)
         await node.symlink(call.with_xdata({"gfid-req": healing.afr.seams.new_gfid()}), old, conflict_entry, 0)
+        log_saved(healing, child, place, conflict_entry.name, [source], rule)
+    healing.afr.heal_log.record(Step.OVERWRITE_DATA, place, [child], [source], rule)
     await node.unlink(call, place)
     await node.symlink(call.with_xdata({"gfid-req": healing.gfid}), target, place, 0)
     return place.parent
@@ -206,6 +215,7 @@ async def _journal_missing_entry(healing: HealContext, child: int, new: Loc) -> 
 async def give_own_gfid(healing: HealContext, child: int, name: bytes, iatt: Iatt, new: Gfid) -> Iatt:
     """Replace a file in the directory being healed with an identical one that has the gfid `new`."""
     node, at = healing.child(child), Loc(parent=healing.gfid, name=name)
+    healing.afr.heal_log.record(Step.CONFIRM, at, [child], (), "it becomes a separate file, with a new gfid")
     async with _copied(healing, child, healing.loc, iatt, new) as unfinished:
         await node.rename(healing.call, unfinished, at)
     return (await node.lookup(healing.call, at)).iatt

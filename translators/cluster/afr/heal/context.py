@@ -68,6 +68,7 @@ from ..reconcile.policy import Policy, Undecided
 from ..replica_set import ReplicaSet
 from ..report import DAMAGED_ON, on_replicas
 from ..scan import find_on
+from .decisions import Step
 from .run import Run
 
 R = TypeVar("R")
@@ -164,6 +165,12 @@ class HealContext:
     """The copies that are not candidates in a split-brain, because they hold no version of their own."""
     cause: str = field(init=False, default="")
     """A message that explains how the copies came to differ, if that is known."""
+    rules: dict[Kind | None, str] = field(init=False, factory=dict)
+    """For the log: the rule by which a comparison or the policy has chosen the sources of each kind of change."""
+    heal_targets: frozenset[int] = field(init=False, default=frozenset())
+    """For the log: the sinks that a comparison or an earlier heal has blamed, rather than a write."""
+    created_on: Collection[int] = field(init=False, default=())
+    """For the log: the children on which this run has created the object, so that nothing is overwritten there."""
     propagates_edit: bool = field(init=False, default=False)
     """True if an out-of-band edit is being propagated to the other copies."""
     removed: list[NameChange] = field(init=False, factory=list)
@@ -455,6 +462,48 @@ class HealContext:
     def has_version(self, child: int) -> bool:
         """Return whether this copy is a complete, non-empty version of the file, even if an old one."""
         return bool(self.copies[child].iatt.size) and not any(self.copies[child].record.incomplete)
+
+    # --- logging decisions -------------------------------------------------------------------------------------------
+
+    def log(self, step: Step, sinks: Collection[int], sources: Collection[int], rule: str) -> None:
+        """Log a step that changes this object."""
+        if not sinks or not step.is_logged:
+            return
+        place = self.run.renames.locator.last_seen(self.afr.children[min(sources or sinks)], self.gfid)
+        if self.gfid in self.run.findings.names:
+            parent, name = self.run.findings.names[self.gfid]
+            place = Loc(parent=parent, name=name)
+        self.afr.heal_log.record(step, place or self.loc, sinks, sources, rule)
+
+    def log_copy(self, step: Step, kind: Kind, sinks: Collection[int], source: int) -> None:
+        """Log that one kind of change is copied to the sinks. Call this before the heal itself blames them."""
+        if sinks and step.is_logged:
+            rules = dict.fromkeys(self._why_stale(kind, sink) for sink in sorted(sinks))
+            self.log(step, sinks, [source], self.rules.get(kind) or "; ".join(rules))
+
+    def _why_stale(self, kind: Kind, sink: int) -> str:
+        name = self.name(sink)
+        accusers = self.names(child for child, copy in sorted(self.found.items()) if copy.record.pending[sink][kind])
+        if sink in self.created_on:
+            return f"{name} lacked it"
+        if sink in self.afr.replicas.resyncing:
+            return f"{name} is being resynced"
+        if accusers and kind is Kind.DATA and sink in self.heal_targets:
+            return f"a comparison or an unfinished heal found {name} stale (blamed by {accusers})"
+        if accusers:
+            return f"{name} missed {'writes' if kind is Kind.DATA else 'attribute changes'} (blamed by {accusers})"
+        if sink in self.afr.suspects.children:
+            return f"{name} was shut down uncleanly, and may have lost changes"
+        if kind is Kind.DATA and any(self.found[sink].record.incomplete):
+            return f"an unfinished heal left a partial copy on {name}"
+        return "an interrupted change may have reached only some replicas"
+
+    @property
+    def policy_rule(self) -> str:
+        """The wording of a decision by the policy."""
+        policy, actor = self.policy, "the operator" if self.resolving else "favorite-child-policy"
+        choice = f"source={policy.source}" if policy.source else policy.rule
+        return f"{actor} resolved a conflict ({choice}{', discard' if policy.discard else ''})"
 
     # --- changelog counters ------------------------------------------------------------------------------------------
 

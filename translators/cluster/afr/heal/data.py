@@ -10,7 +10,7 @@ import errno
 import math
 import os
 import stat
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Set
 from contextlib import suppress
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
@@ -47,6 +47,7 @@ from ..journal import is_stamped, matches_journal
 from ..quorum import Copy, Direction, best_file
 from ..reconcile.inode import (
     choose,
+    comparison_rule,
     detect_restored_counters,
     examine_attributes,
     examine_contents,
@@ -76,6 +77,7 @@ from .compare import (
 )
 from .conflict_copies import CANNOT_BE_KEPT, has_more_blocks, save_data_as_conflict, set_attributes
 from .context import HealBlocked, HealContext, HealDeferred
+from .decisions import Step
 from .renames import require_same_name
 
 # --- shielding a heal from interruption -------------------------------------------------------------------------------
@@ -153,6 +155,7 @@ DIFFERING_BLOCKS_MAX, UNCOMPARED_MAX = 4, 64
 SLOW_BYTES = 16 << 20
 """Assumed disk throughput in bytes per second, until the real one has been measured."""
 SETID_BITS = stat.S_ISUID | stat.S_ISGID
+EDITED_WHILE_STALE = "it may have been edited out of band while it was stale"
 
 
 async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool:
@@ -198,13 +201,10 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
             postponed = {max(differing)}
     behind_and_edited, equal = await _check_edited_sinks(healing, source, unchecked)
     edited += behind_and_edited
-    await _save_edits(healing, edited, found)
+    await _save_edits(healing, source, edited, found)
     sinks -= equal
     sources |= equal
-    if sinks:
-        why = "a change has an unknown outcome" if healing.in_doubt(Kind.DATA, direction.sources) else "stale data"
-        names = healing.afr.name, healing.gfid.text, healing.names(sorted(sinks - postponed)), healing.name(source)
-        log.info("%s: overwriting %s on %s from %s: %s", *names, "split-brain was resolved" if judged.split else why)
+    log_data_heal(healing, source, sinks - postponed)
     await healing.journal_heal_targets(healing.gfid, sources, sinks)
     await healing.blame(Kind.DATA, sources, sinks, {CONTENTS: ours(healing.gfid)})
     settled = not judged.split and not healing.in_doubt(Kind.DATA, sources)
@@ -220,10 +220,21 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     return True
 
 
-async def _save_edits(healing: HealContext, edited: Collection[int], found: Callable[[Gfid], None]) -> None:
+def log_data_heal(healing: HealContext, source: int, sinks: Set[int]) -> None:
+    """Log the copy of a file's contents: at INFO for the sinks that have any, and at DEBUG otherwise."""
+    if not sinks:
+        healing.log(Step.CONFIRM, healing.copies, [source], "the contents are equal")
+    overwritten = {sink for sink in sinks if healing.copies[sink].iatt.size}
+    healing.log_copy(Step.OVERWRITE_DATA, Kind.DATA, overwritten, source)
+    healing.log_copy(Step.FILL_DATA, Kind.DATA, sinks - overwritten, source)
+
+
+async def _save_edits(
+    healing: HealContext, source: int, edited: Collection[int], found: Callable[[Gfid], None]
+) -> None:
     for child in edited:
         try:
-            found(await save_data_as_conflict(healing, child))
+            found(await save_data_as_conflict(healing, child, [source], EDITED_WHILE_STALE))
         except FileNotFoundError as error:
             raise HealBlocked(
                 f"no directory entry on {healing.name(child)}: its directory must be healed first"
@@ -270,6 +281,7 @@ async def _resolve_split_brain(healing: HealContext, found: Callable[[Gfid], Non
     elif compared.alike:
         return Direction(frozenset(files), healing.without_version)
     elif not healing.resolving and (edited := await sources_by_baseline(healing, compared.groups)):
+        healing.rules[Kind.DATA] = comparison_rule(healing)
         return Direction(edited, frozenset(files) - edited)
     else:
         alone = f", {healing.names(compared.alone)} alone" if compared.alone else ""
@@ -281,7 +293,7 @@ async def _resolve_split_brain(healing: HealContext, found: Callable[[Gfid], Non
     if not nowhere_whole:
         healing.afr.files.decided(healing.gfid, winners)
     for child in losers:
-        found(await save_data_as_conflict(healing, child))
+        found(await save_data_as_conflict(healing, child, winners, healing.policy_rule))
     others = frozenset(files) - winners
     await healing.record_pre_image(PreImage.of(files[min(others or winners)]))
     return Direction(winners, others | healing.without_version)
@@ -342,6 +354,7 @@ async def _check_edited_sinks(healing: HealContext, source: int, sinks: Collecti
     Return those that were edited out of band, and those that are identical to the source.
     """
     pre_images = (await healing.journal()).get(CONTENTS, {})
+    healing.heal_targets = frozenset(child for child, pre_image in pre_images.items() if pre_image.is_ours)
     edited, equal = list[int](), set[int]()
     for child in sorted(sinks):
         files = {each: healing.copies[each].iatt for each in (source, child)}
@@ -398,7 +411,7 @@ async def keep_edits(healing: HealContext, found: Callable[[Gfid], None]) -> Non
     if not direction.split and direction.sinks:
         edited, _ = await _check_edited_sinks(healing, min(direction.sources), direction.sinks)
         for child in edited:
-            found(await save_data_as_conflict(healing, child))
+            found(await save_data_as_conflict(healing, child, direction.sources, EDITED_WHILE_STALE))
         await healing.journal_heal_targets(healing.gfid, direction.sources, edited)
 
 
@@ -741,6 +754,7 @@ async def heal_metadata(healing: HealContext, found: Callable[[Gfid], None]) -> 
     if is_split := direction.split:
         each = [frozenset((child,)) for child in sorted(healing.copies)]
         winners = latest_of_equal_directories(healing) or choose(healing, each, other_attributes(healing))
+        healing.rules.setdefault(Kind.METADATA, "only the times are in conflict, and the latest win")
         direction = Direction(winners, frozenset(healing.copies) - winners)
     sources, sinks = set(direction.sources), set(direction.sinks)
     source = min(sources - healing.file_arbiters or sources)
@@ -750,6 +764,7 @@ async def heal_metadata(healing: HealContext, found: Callable[[Gfid], None]) -> 
     if healing.in_doubt(Kind.METADATA, sources):
         sinks |= sources - {source}
         sources = {source}
+    log_metadata_heal(healing, source, sinks)
     await healing.blame(Kind.METADATA, sources, sinks)
     errors: dict[int, OSError] = {}
     for sink in sorted(sinks):
@@ -761,6 +776,22 @@ async def heal_metadata(healing: HealContext, found: Callable[[Gfid], None]) -> 
     await healing.clear_pending(Kind.METADATA, sources | (sinks - errors.keys()))
     _raise_for_unhealed(healing, errors)
     return True
+
+
+def log_metadata_heal(healing: HealContext, source: int, sinks: Set[int]) -> None:
+    """Log the copy of attributes: at INFO for the sinks that have different ones, and at DEBUG otherwise."""
+    if not Step.OVERWRITE_METADATA.is_logged:
+        return
+
+    def differs(sink: int) -> bool:
+        new, old = healing.copies[source].iatt, healing.copies[sink].iatt
+        wanted, present = xattrs_to_share(healing.keys, healing.xattrs[source], healing.xattrs[sink])
+        has_other_access = (new.mode, new.uid, new.gid) != (old.mode, old.uid, old.gid)
+        return has_other_access or new.mtime_ns != old.mtime_ns or wanted != present
+
+    overwritten = {sink for sink in sinks if sink not in healing.created_on and differs(sink)}
+    healing.log_copy(Step.OVERWRITE_METADATA, Kind.METADATA, overwritten, source)
+    healing.log_copy(Step.FILL_METADATA, Kind.METADATA, sinks - overwritten, source)
 
 
 async def _require_same_object(healing: HealContext) -> None:

@@ -10,17 +10,22 @@ from __future__ import annotations
 import logging
 import os
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
 
 from volgraph.graph import ROOT_GFID, Gfid, Loc, ReplyFuture, Translator
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.logs import get_logger, log_ignored
+from volgraph.graph.runtime.concurrency import run_concurrently
+from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.translators.storage.base import unknown_path
 
 from ..replica_set import ReplicaSet
 from ..scan import path_of_directory, walk
 
 log = get_logger("afr")
+
+IS_MISSING = "it is missing there"
 
 
 class Step(Enum):
@@ -32,6 +37,8 @@ class Step(Enum):
     REMOVE = logging.INFO, "removing {path} on {sinks} to match {source}"
     MOVE_AWAY = logging.INFO, "moving {path} away on {sinks} to match {source}"
     MOVE_HERE = logging.INFO, "moving an entry to {path} on {sinks} to match {source}"
+    MOVE = logging.INFO, "moving {origin} to {path} on {sinks} to match {source}"
+    MARK_STALE = logging.INFO, "marking {path} on {sinks} as stale, in favour of {source}"
     MERGE = logging.INFO, "merging the directory {path} on {sinks} with that on {source}"
     SAVE = logging.INFO, "saving {path} on {sinks} as a conflict copy, in favour of {source}"
     DROP_DATA = logging.INFO, "dropping the contents of {path} on {sinks}, and keeping those on {source}"
@@ -59,11 +66,22 @@ class Decision:
     sinks: frozenset[int]
     sources: frozenset[int]
     rule: str
+    origin: Loc
+    """Where a moved object was. Otherwise the same as `loc`."""
 
     @property
-    def anchor(self) -> Gfid:
-        """The object whose path is needed."""
-        return self.loc.parent if self.loc.name else self.loc.gfid
+    def anchors(self) -> set[Gfid]:
+        return {_anchor(self.loc), _anchor(self.origin)}
+
+
+def _anchor(loc: Loc) -> Gfid:
+    """Return the object whose path is needed to name `loc`."""
+    return loc.parent if loc.name else loc.gfid
+
+
+def _path_text(loc: Loc, paths: Mapping[Gfid, bytes]) -> str:
+    path = paths.get(_anchor(loc)) or unknown_path(_anchor(loc))
+    return os.fsdecode(os.path.join(path, loc.name) if loc.name else path)
 
 
 @define(eq=False)
@@ -75,11 +93,19 @@ class HealLog:
     _writer: ReplyFuture[None] | None = field(init=False, default=None)
     """Resolved when the queue is empty again."""
 
-    def record(self, step: Step, loc: Loc, sinks: Collection[int], sources: Collection[int], rule: str) -> None:
+    def record(
+        self,
+        step: Step,
+        loc: Loc,
+        sinks: Collection[int],
+        sources: Collection[int],
+        rule: str,
+        origin: Loc | None = None,
+    ) -> None:
         """Log a step, unless it has no sinks. A `loc` with a parent and a name saves the tree walk."""
         if not sinks or not step.is_logged:
             return
-        self._queue.append(Decision(step, loc, frozenset(sinks), frozenset(sources), rule))
+        self._queue.append(Decision(step, loc, frozenset(sinks), frozenset(sources), rule, origin or loc))
         if self._writer is None:
             self._writer, work = ReplyFuture(), self._write_queue()
             self._afr.tasks.start_daemon(work)
@@ -94,7 +120,7 @@ class HealLog:
     def close(self) -> None:
         """Write the remaining decisions immediately, with gfids in place of paths."""
         while self._queue:
-            self._write(self._queue.popleft(), None)
+            self._write(self._queue.popleft(), {})
         writer, self._writer = self._writer, None
         if writer is not None:
             writer.resolve(None)
@@ -103,23 +129,26 @@ class HealLog:
         try:
             while decisions := list(self._queue):
                 paths = await self._find_paths(decisions)
-                while self._queue and self._queue[0].anchor in paths:
-                    decision = self._queue.popleft()
-                    self._write(decision, paths[decision.anchor])
+                while self._queue and self._queue[0].anchors <= paths.keys():
+                    self._write(self._queue.popleft(), paths)
         except Exception:  # a bug in a child must not terminate the process; see `Faults`
             log.exception("%s: cannot find the paths of healed objects", self._afr.name)
         finally:
             self.close()
 
-    async def _find_paths(self, decisions: Collection[Decision]) -> dict[Gfid, bytes | None]:
-        """Return the path of each anchor, or None if it has none. All files share one walk."""
-        paths = dict[Gfid, bytes | None]()
-        for gfid in dict.fromkeys(each.anchor for each in decisions):
+    async def _find_paths(self, decisions: Collection[Decision]) -> dict[Gfid, bytes]:
+        """Return the path of each anchor, or `b""` if it has none. All files share one walk."""
+        paths = dict[Gfid, bytes]()
+
+        async def ask_brick(gfid: Gfid) -> None:
+            await checkpoint()
             path = b"/" if gfid == ROOT_GFID else await path_of_directory(self._afr, gfid)
-            paths[gfid] = path if path.startswith(b"/") else None
-        if unknown := [each for each in decisions if paths[each.anchor] is None]:
-            replicas = {min(each.sources or each.sinks) for each in unknown}
-            paths.update(await self._search({each.anchor for each in unknown}, replicas))
+            paths[gfid] = path if path.startswith(b"/") else b""
+
+        await run_concurrently(ask_brick, sorted({gfid for each in decisions for gfid in each.anchors}))
+        if unknown := {gfid for gfid, path in paths.items() if not path}:
+            replicas = {min(each.sources or each.sinks) for each in decisions if each.anchors & unknown}
+            paths |= await self._search(unknown, replicas)
         return paths
 
     async def _search(self, gfids: set[Gfid], replicas: set[int]) -> dict[Gfid, bytes]:
@@ -141,12 +170,13 @@ class HealLog:
                 break
         return found
 
-    def _write(self, decision: Decision, anchor_path: bytes | None) -> None:
-        path = anchor_path or f"<gfid:{decision.anchor.text}>".encode()
-        if decision.loc.name:
-            path = os.path.join(path, decision.loc.name)
-        source = self._names(decision.sources) or "the volume"
-        action = decision.step.template.format(path=os.fsdecode(path), sinks=self._names(decision.sinks), source=source)
+    def _write(self, decision: Decision, paths: Mapping[Gfid, bytes]) -> None:
+        action = decision.step.template.format(
+            path=_path_text(decision.loc, paths),
+            origin=_path_text(decision.origin, paths),
+            sinks=self._names(decision.sinks),
+            source=self._names(decision.sources) or "the volume",
+        )
         log.log(decision.step.level, "%s: %s: %s", self._afr.name, action, decision.rule)
 
     def _names(self, replicas: Iterable[int]) -> str:

@@ -49,6 +49,7 @@ from ..reconcile.entry import (
     Locate,
     Objects,
     Query,
+    Rule,
     Split,
     WrittenLater,
     holders_of,
@@ -62,9 +63,10 @@ from ..report import MOVED_ELSEWHERE, on_replicas, replica_errors
 from ..scan import path_of_directory
 from .batch import DirectCopy, MissingFile, MissingFiles, can_create_with_data, is_small_file
 from .compare import compare_bytes
-from .conflict_copies import give_own_gfid, has_more_blocks, record_conflict_copies, save_entry_as_conflict
+from .conflict_copies import give_own_gfid, has_more_blocks, log_saved, record_conflict_copies, save_entry_as_conflict
 from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, SplitBrain, lacking
-from .entry_actions import EntryActions
+from .decisions import Step
+from .entry_actions import EntryActions, Verdict
 from .exposure import WouldExpose, awaiting_attributes, restrict_path
 from .renames import (
     forget_removed_directories,
@@ -249,7 +251,8 @@ class Adoption:
                 place = Loc(parent=healing.gfid, name=entry.name)
                 if entry.name.startswith(GLUSTERFS_OWN):
                     continue
-                if entry.name.startswith(COPYING):  # left by a killed heal
+                if entry.name.startswith(COPYING):
+                    healing.afr.heal_log.record(Step.REMOVE, place, [child], (), "a killed heal left it unfinished")
                     await healing.child(child).unlink(healing.call, place)
                     continue
                 try:
@@ -410,6 +413,20 @@ STEPS_PER_YIELD = 16
 """The number of per-entry steps after which the heal yields to other tasks."""
 QUICK_STEP = 1 / 8
 """The weight of a step that rarely calls a child."""
+RULE_TEXTS = {
+    Rule.PARKED: "a heal had hidden it, and it does not belong here",
+    Rule.REMOVED: "{sink} missed its removal or replacement",
+    Rule.MOVED: "{sink} missed a rename",
+    Rule.MISPLACED: "the directory belongs elsewhere",
+    Rule.PRESUMED_REMOVED: "{sink} probably missed its removal or replacement",
+    Rule.IN_DOUBT: "an interrupted change reached only some replicas, and {sink} lost the vote",
+    Rule.CHANGED_SINCE: "{sink} missed its replacement, but has another version than the one replaced",
+    Rule.IDENTICAL_FILES: "the source's file at this name includes all of its contents, and replaces it",
+    Rule.NEW_DIRECTORIES: "the replicas each created a directory of this name",
+    Rule.SEPARATE_DIRECTORIES: "the replicas have unrelated directories at this name",
+    Rule.COMPETING: "the replicas changed this entry in conflicting ways",
+    Rule.DIFFERENT_OBJECTS: "the replicas have different objects at this name",
+}
 
 
 async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> bool:
@@ -665,6 +682,8 @@ class DirectoryHeal:
             for gfid in {iatt.gfid for iatt in holding.values() if iatt.is_file}:
                 having = [child for child in sorted(holding) if holding[child].gfid == gfid]
                 if len(having) < len(self.healing.members) and await only_arbiters_have(self.healing, gfid):
+                    rule = "an interrupted change left it only on arbiters, without contents"
+                    self.healing.afr.heal_log.record(Step.REMOVE, self.actions.at(name), having, (), rule)
                     for child in having:
                         await self.healing.child(child).unlink(self.healing.call, self.actions.at(name))
                         del holding[child]
@@ -881,24 +900,24 @@ class DirectoryHeal:
             self._leave(name, child)
             return
         loser, needed = plan.losers[child], self.frees_names or isinstance(plan, Keep)
-        log.debug(
-            "%s: %r on %s: %s, %s", self.healing.afr.name, name, self.healing.name(child), loser.rule, loser.action
-        )
         holders = self._cleared.setdefault((name, there.gfid), holders_of(there, self.holders[name]))
+        verdict = self._verdict(plan, child, holders)
         match loser.action:
             case Action.REMOVE:
                 if isinstance(plan, Keep):
                     await protect_archive(self.healing, child, there, plan.holders)
-                await self.actions.remove(child, name, there, needed, holders)
+                await self.actions.remove(child, name, there, needed, holders, verdict)
             case Action.RELOCATE:
-                await self.actions.mark_misplaced(child, self.actions.at(name), there, stays=not needed)
+                if step := await self.actions.mark_misplaced(child, self.actions.at(name), there, stays=not needed):
+                    self.actions.log(step, name, child, verdict)
             case Action.SAVE:
                 if isinstance(plan, Keep) and plan.by_policy and there.is_dir:
                     await self.actions.park_shared_objects(child, there, plan.holders)
-                await self._save_as_conflict(name, child, there)
+                await self._save_as_conflict(name, child, there, verdict)
                 self.healing.progress = True
             case Action.MERGE:
                 assert isinstance(plan, Keep)
+                self.actions.log(Step.MERGE, name, child, verdict)
                 await self.actions.merge(child, name, there, plan.iatt)
                 self.found(plan.iatt.gfid)
                 self.healing.request_comparison(plan.iatt.gfid)
@@ -908,7 +927,17 @@ class DirectoryHeal:
         del self.holders[name][child]
         self.changed = True
 
-    async def _save_as_conflict(self, name: bytes, child: int, iatt: Iatt) -> None:
+    def _verdict(self, plan: Keep | Absent, child: int, holders: frozenset[int]) -> Verdict:
+        """Explain why the object that the child and the other `holders` have at a name loses it."""
+        healing = self.healing
+        rule = RULE_TEXTS[plan.losers[child].rule].format(sink=healing.name(child))
+        if child in healing.afr.suspects.children:
+            rule += f"; {healing.name(child)} was shut down uncleanly"
+        if isinstance(plan, Absent):
+            return Verdict(healing.witnesses(holders, self.directory.sources), rule)
+        return Verdict(plan.holders, f"{rule}; {healing.policy_rule}" if plan.by_policy else rule)
+
+    async def _save_as_conflict(self, name: bytes, child: int, iatt: Iatt, verdict: Verdict) -> None:
         """Rename an object to a conflict name, the same on all replicas that have it. The others receive it there."""
         new = self._conflict_names.get((name, iatt.gfid))
         if new is None:
@@ -919,6 +948,7 @@ class DirectoryHeal:
                 log.warning("%s: replica %s had another version of %r, saved as %r", *names)
         else:
             await self.healing.child(child).rename(self.healing.call, self.actions.at(name), self.actions.at(new))
+        log_saved(self.healing, child, self.actions.at(name), new, verdict.winners, verdict.rule)
         self.holders.setdefault(new, {})[child] = iatt
         self.plans[new] = Keep(iatt, frozenset(self.holders[new]))
 
@@ -1037,6 +1067,8 @@ class DirectoryHeal:
         if len(holders) > 1:
             copies = copies_of(healing.afr.replicas.keys, await look(healing.afr, healing.call, Loc(iatt.gfid)))
             good = holders - lacking(copies) or holders
+            rule = "it missed writes, and is copied again because the file was renamed out of band"
+            healing.afr.heal_log.record(Step.REMOVE, self.actions.at(name), holders - good, good, rule)
             for child in sorted(holders - good):
                 await healing.child(child).unlink(healing.call, self.actions.at(name))
                 del self.holders[name][child]

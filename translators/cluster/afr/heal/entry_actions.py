@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 
 from volgraph.graph import Gfid, Iatt, Loc
-from volgraph.graph._attrs import define, field
+from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.healing import NameChange
 from volgraph.graph.runtime.tasks import checkpoint
@@ -37,9 +37,18 @@ from ..scan import find_on, walk
 from .batch import is_small_file
 from .conflict_copies import rename_to_free_name, set_attributes
 from .context import HealBlocked, HealContext
+from .decisions import IS_MISSING, Step
 from .replica_count import arbiter_xattrs
 
 GFID_DIGITS = 32
+
+
+@frozen
+class Verdict:
+    """For the log: the replicas to which an object has lost its name, and by which rule."""
+
+    winners: Collection[int]
+    rule: str
 
 
 @define(eq=False)
@@ -53,6 +62,10 @@ class EntryActions:
 
     def at(self, name: bytes) -> Loc:
         return Loc(parent=self.healing.gfid, name=name)
+
+    def log(self, step: Step, path: bytes, child: int, verdict: Verdict) -> None:
+        """Log a step on one child. `path` is relative to this directory."""
+        self.healing.afr.heal_log.record(step, self.at(path), [child], verdict.winners, verdict.rule)
 
     async def put(self, child: int, name: bytes, iatt: Iatt, holders: Sequence[int], out_of_band: bool = False) -> None:
         """Put an object at a free name. `out_of_band` means that the child has missed no change of that name.
@@ -83,6 +96,7 @@ class EntryActions:
             raise HealBlocked(f"its other name on {healing.name(child)} must be healed first")
         else:
             await node.link(healing.call, Loc(iatt.gfid), self.at(name))
+        healing.afr.heal_log.record(Step.CREATE, self.at(name), [child], holders, IS_MISSING)
 
     async def _move(self, child: int, old: Loc, name: bytes, iatt: Iatt, holders: Sequence[int]) -> None:
         """Move an object to its proper name. Add a remark if that undoes a directory move on this replica."""
@@ -95,7 +109,13 @@ class EntryActions:
                 healing.run.renames.crossed.add(iatt.gfid)
                 raise HealBlocked(f"on {healing.name(child)} it contains its own new parent") from error
             raise
-        if child not in missed and any(missed.get(holder, LACKED) != LACKED for holder in holders):
+        undoes_move = child not in missed and any(missed.get(holder, LACKED) != LACKED for holder in holders)
+        if undoes_move or iatt.gfid in healing.run.renames.leaders:
+            rule = "the replicas moved it in conflicting ways, and the source's location wins"
+        else:
+            rule = f"{healing.name(child)} has it at an outdated location"
+        healing.afr.heal_log.record(Step.MOVE, self.at(name), [child], holders, rule, origin=old)
+        if undoes_move:
             where = former.decode(errors="replace") if old.parent == healing.gfid else "another directory"
             healing.remark(name, f"the move to {where} on {healing.name(child)} was undone")
         elif child in healing.afr.replicas.resyncing and former != name:  # users may look for it under that name
@@ -162,7 +182,9 @@ class EntryActions:
         if not is_small_file(iatt):
             healing.run.findings.unfilled.setdefault(iatt.gfid, set()).add(sink)
 
-    async def remove(self, child: int, name: bytes, iatt: Iatt, needed: bool, holders: Collection[int]) -> None:
+    async def remove(
+        self, child: int, name: bytes, iatt: Iatt, needed: bool, holders: Collection[int], verdict: Verdict
+    ) -> None:
         """Remove a wrong object from a name, with everything below it. The `holders` all have it there.
 
         Only an object that no other replica has (see `HealContext.witnesses`) is deleted. Any other is moved to its
@@ -178,15 +200,19 @@ class EntryActions:
         async def remove(place: Loc, iatt: Iatt) -> bool:
             """Unlink or set aside one object. Return True instead if it is a directory that has to be emptied."""
             await checkpoint()
+            path = os.path.join(paths[place.parent], place.name)
             if await self.healing.any_has(self.healing.witnesses(holders, self.sources), iatt.gfid):
-                await self.mark_misplaced(child, place, iatt, stays=place.parent == self.healing.gfid and not needed)
+                stays = place.parent == self.healing.gfid and not needed
+                if step := await self.mark_misplaced(child, place, iatt, stays):
+                    self.log(step, path, child, verdict)
                 return False
             self.healing.misplaced.pop((child, iatt.gfid), None)
-            path = paths[iatt.gfid] = os.path.join(paths[place.parent], place.name)
+            paths[iatt.gfid] = path
             gone[path] = False
             if iatt.is_dir:
                 directories.append(attrs.evolve(place, gfid=iatt.gfid))
             else:
+                self.log(Step.REMOVE, path, child, verdict)
                 await node.unlink(call, place)
                 gone[path] = True
             return iatt.is_dir
@@ -201,6 +227,7 @@ class EntryActions:
                     ]
             for place in reversed(directories):
                 await checkpoint()
+                self.log(Step.REMOVE, paths[place.gfid], child, verdict)
                 await node.rmdir(call, place)
                 gone[paths[place.gfid]] = True
                 await forget(self.healing.afr, call, place.gfid, [child], self.sources - {child})
@@ -224,9 +251,9 @@ class EntryActions:
             for entry in entries:
                 await checkpoint()
                 if entry.iatt is not None and await healing.any_has(winners, entry.iatt.gfid):
-                    await self.mark_misplaced(
-                        child, Loc(parent=directory.gfid, name=entry.name), entry.iatt, stays=False
-                    )
+                    place = Loc(parent=directory.gfid, name=entry.name)
+                    if step := await self.mark_misplaced(child, place, entry.iatt, stays=False):
+                        healing.afr.heal_log.record(step, place, [child], winners, "the source has it elsewhere")
                 else:
                     directory.entries.append(entry)
 
@@ -258,25 +285,28 @@ class EntryActions:
         await forget(healing.afr, call, iatt.gfid, others, [child])
         healing.remark(name, f"merged with the directory created on {healing.name(child)}")
 
-    async def mark_misplaced(self, child: int, place: Loc, iatt: Iatt, stays: bool) -> None:
+    async def mark_misplaced(self, child: int, place: Loc, iatt: Iatt, stays: bool) -> Step | None:
         """Record the location of a misplaced object, which will be moved to its proper location later.
 
         1. A file with several links: this link is removed, and the others keep the file.
         2. If it `stays`, its location is only recorded.
         3. Otherwise it is parked under a hidden name in this directory.
+
+        Return the step to log, if the entry has changed.
         """
         healing, node = self.healing, self.healing.child(child)
         if not iatt.is_dir and (await node.lookup(healing.call, Loc(iatt.gfid))).iatt.nlink > 1:
             await node.unlink(healing.call, place)
             healing.misplaced.pop((child, iatt.gfid), None)
             healing.progress = True
-            return
+            return Step.REMOVE
         new_place = place if stays else await self._parking_place(child, place.name, iatt.gfid)
         if new_place != place:
             await node.rename(healing.call, place, new_place)
         if healing.misplaced.get((child, iatt.gfid)) != new_place:
             healing.misplaced[child, iatt.gfid] = new_place
             healing.progress = True
+        return Step.MOVE_AWAY if new_place != place else None
 
     async def _parking_place(self, child: int, name: bytes, gfid: Gfid) -> Loc:
         """Return a hidden name in this directory for parking an object.
@@ -310,7 +340,9 @@ class EntryActions:
         if empty and not hidden and not is_leader:
             return name
         healing.misplaced.pop((child, iatt.gfid), None)
-        return await rename_to_free_name(healing, child, name, _original_name(name) or iatt.gfid.text.encode())
+        new = await rename_to_free_name(healing, child, name, _original_name(name) or iatt.gfid.text.encode())
+        self.log(Step.MOVE_HERE, new, child, Verdict((), "a heal had hidden it, and it has no other location"))
+        return new
 
     def _has_parked(self, child: int, gfid: Gfid) -> bool:
         place = self.healing.misplaced.get((child, gfid))

@@ -177,7 +177,8 @@ async def _recreate(afr: ReplicaSet, child: Translator, entries: Sequence[LostEn
     """
     call, keys, source = afr.replicas.own_call(), afr.replicas.keys, min(holders)
     iatt, (first, *links) = holders[source].iatt, entries
-    log.info("%s: recreating the lost file %s on %s", afr.name, os.fsdecode(first.path), child.name)
+    facts = afr.name, os.fsdecode(first.path), child.name, afr.replicas.name_of(source)
+    log.info("%s: recreating the lost file %s on %s from %s: its disk is gone", *facts)
 
     async def blame(kind: Kind, pre_images: dict[bytes, PreImage]) -> None:
         update = keys.blame([afr.replicas.index[child]], [kind], pre_images)

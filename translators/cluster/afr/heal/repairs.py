@@ -93,7 +93,7 @@ class CallerRepairs:
             return
         healing = HealContext(self.afr, edited.gfid, edited.call)
         healing.request_comparison(edited.gfid)
-        healing.propagates_edit = True
+        healing.propagates_edit, healing.rules = True, edited.rules
         # The other copies are already blamed, so the next heal continues after a failure.
         with suppress(OSError, HealDeferred, SplitBrain), self.faults.as_errors(edited.gfid):
             await heal_object(healing, ignore)

@@ -32,6 +32,7 @@ from ..replica_set import ReplicaSet
 from ..report import reason_for, replica_errors
 from ..scan import walk
 from .context import HealContext, HealDeferred
+from .decisions import Step
 from .run import OnHealed
 
 # --- agreeing on the arbiters -----------------------------------------------------------------------------------------
@@ -203,6 +204,7 @@ async def drop_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
         unwanted = frozenset(child for child in judged.sinks if child >= number and not healing.has_version(child))
         if not unwanted or healing.nonmembers or not judged.sources.issuperset(range(number)):
             return False
+        healing.log(Step.DROP_DATA, unwanted, range(number), f"option replicate sets its replica count to {number}")
         await record_arbiters(healing, healing.file_arbiters | unwanted)
         await healing.on_each(unwanted, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
     return True
@@ -225,6 +227,7 @@ async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[
         surplus = frozenset(child for child in healing.copies if child >= number)
         if healing.marked(Kind.DATA) or len(healing.copies) - len(surplus) < number:
             raise HealDeferred("the remaining copies must be healed first")
+        healing.log(Step.DROP_DATA, surplus, range(number), f"option replicate sets its replica count to {number}")
         await record_arbiters(healing, healing.file_arbiters | surplus)
         emptied = await healing.on_each(surplus, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
         for outcome in emptied.values():

@@ -46,6 +46,7 @@ from ..replicas import UNRECONCILED
 from ..scan import visit_objects
 from .compare import compare_bytes, device, keep_keys_from_above, own_xattrs, targets, without_dirty_flags
 from .context import HealContext
+from .decisions import Step
 
 log = get_logger("afr")
 
@@ -293,6 +294,7 @@ async def heal_nested_split_brain(healing: HealContext) -> None:
             await healing.inspect()
             torn, good = await _find_nested_split_brains(healing)
             if good and torn.nodes[kind]:
+                healing.rules[kind] = f"the replicas below {healing.names(sorted(torn.nodes[kind]))} are in conflict"
                 await healing.blame(kind, good, sorted(torn.nodes[kind]))
                 for node in [each for nodes in torn.nodes[kind].values() for each in nodes]:
                     await _take_one_copy(node, healing.gfid, kind)
@@ -354,6 +356,8 @@ async def _take_one_copy(node: ReplicaSet, gfid: Gfid, kind: Kind) -> None:
             taken = min(node.suspects.prefer_trusted(copies))
             if kind is Kind.METADATA:
                 await keep_keys_from_above(healing, taken)
+            rule = "the copies are in conflict, and the mirror above will overwrite them all"
+            healing.log(Step.MARK_STALE, copies.keys() - {taken}, [taken], rule)
             await healing.blame(kind, [taken], copies.keys() - {taken})
             for witness, copy in sorted(copies.items()):
                 observed = {healing.keys.pending[taken]: only(copy.record.pending[taken], kind)}

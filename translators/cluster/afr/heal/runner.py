@@ -87,11 +87,13 @@ class HealRunner:
         item = HealItem(gfid)
         run.results.waiting.discard(gfid)
         run.results.stuck.discard(gfid)
-        run.findings.unfilled.pop(gfid, None)
+        healing.created_on = run.findings.unfilled.pop(gfid, set()) | run.findings.empty_files.get(gfid, set())
         result = await self._attempt(healing, item, queue.add)
         self._record_files(healing.created_files, run)
         self._describe(healing, item)
         await self._explain(healing, result, item)
+        if result in (Result.PENDING, Result.FAILED, Result.SPLIT):
+            log.debug("%s: cannot heal %s yet: %s", self.afr.name, os.fsdecode(item.path or gfid.text), item.reason)
         run.record(result, item)
         if run.request.is_scrub and result in (Result.NOTHING, Result.HEALED):
             for child in healing.nonmembers:

@@ -52,6 +52,7 @@ from ..heal.compare import (
 )
 from ..heal.conflict_copies import replace_symlink
 from ..heal.context import HealContext, HealDeferred, lacking
+from ..heal.decisions import Step
 from ..journal import blame_contents, keeps_journal, merged_journal
 from ..quorum import accusers, later_than_accusers, witnessed
 from ..replicas import QUICK_BYTES_MAX, SAME_TIME_NS
@@ -254,6 +255,7 @@ async def access_sources_by_baseline(healing: HealContext) -> frozenset[int] | N
     if _are_too_many(healing, states, how):
         return None
     healing.cause, healing.propagates_edit = healing.cause or how, True
+    healing.rules[Kind.METADATA] = f"the copies differ ({how})"
     return changed
 
 
@@ -326,8 +328,8 @@ async def _blame_unreadable(healing: HealContext, iatts: Mapping[int, Iatt], err
     if not _seem_alike(iatts) and not all([await has_only_damage(healing, each, good) for each in unreadable]):
         # It may be a newer version that is still partly readable.
         raise fail(error.errno or errno.EIO, f"cannot read the file on {healing.names(unreadable)}") from error
-    await _blame(healing, iatts.keys() - unreadable, unreadable, ours(healing.gfid))
     healing.cause = f"unreadable on {healing.names(unreadable)}; check that disk"
+    await _blame(healing, iatts.keys() - unreadable, unreadable, ours(healing.gfid))
 
 
 async def _record_verdict(healing: HealContext, iatts: Mapping[int, Iatt], right: Collection[int] | None) -> None:
@@ -410,11 +412,19 @@ async def _was_read_to_the_end(healing: HealContext, states: Mapping[int, Baseli
     return all(each.value is not None and each.value.iatt.size == size for each in now.values())
 
 
+def comparison_rule(healing: HealContext) -> str:
+    """Word the result of comparing contents for the log. Without a known cause, the longest copy has won."""
+    return f"the copies differ ({healing.cause or 'the source is longer, as if appended to out of band'})"
+
+
 async def _blame(healing: HealContext, good: Collection[int], others: Collection[int], pre_image: PreImage) -> None:
     """Make the `good` copies blame the `others` for data, with the pre-image `pre_image`.
 
     With `ours` the heal overwrites the others; with `NOTHING` it compares them first.
     """
+    rule = healing.rules[Kind.DATA] = comparison_rule(healing)
+    if not healing.compares:  # the heal follows later, perhaps in another process, and will see only the blame
+        healing.log(Step.MARK_STALE, others, good, rule)
     await healing.store(healing.keys.blame(others, [Kind.DATA], {CONTENTS: pre_image}), good)
     await healing.refresh()
     healing.afr.replicas.missed(healing.gfid, others)
@@ -517,7 +527,8 @@ async def examine_target(healing: HealContext, found: Callable[[Gfid], None]) ->
         agreed = next((group for group in groups if complete and complete <= group), None)
         right = agreed or choose(healing, groups, "the copies have different targets")
         for child in sorted(healing.copies.keys() - right):
-            found(await replace_symlink(healing, child, target_on[min(right)], healing.policy.discard))
+            rule = f"{healing.name(child)} is being resynced" if agreed else healing.policy_rule
+            found(await replace_symlink(healing, child, min(right), target_on[min(right)], rule))
         await healing.refresh()
 
 
@@ -541,6 +552,7 @@ async def examine_attributes(healing: HealContext) -> None:
             or await _changed_access(healing)
             or choose(healing, groups, why)
         )
+        healing.rules.setdefault(Kind.METADATA, "only internal xattrs of other translators are missing")
         await healing.blame(Kind.METADATA, right, copies.keys() - right)
         return
     times = {child: copy.iatt.mtime_ns for child, copy in copies.items() if child not in healing.file_arbiters}
@@ -548,6 +560,7 @@ async def examine_attributes(healing: HealContext) -> None:
         older = NewAttributes(mtime_ns=min(times.values()))
         newer = [child for child, time in times.items() if time > min(times.values())]
         call = healing.call.with_xdata({BASELINE_KEY: 1})
+        healing.log(Step.OVERWRITE_METADATA, newer, times.keys() - newer, "only the mtimes differ, and the oldest wins")
         await healing.done_on(newer, Translator.setattr, call, healing.loc, older)
 
 
@@ -577,6 +590,7 @@ def choose(healing: HealContext, groups: Sequence[frozenset[int]], why: str) -> 
     `why` describes the difference. Raises SplitBrain if there is no policy or it cannot decide.
     """
     iatts = {child: copy.iatt for child, copy in healing.copies.items()}
+    healing.rules[healing.kind] = healing.policy_rule
     if healing.winners:  # already chosen for another difference; a version wins as a whole
         right = next((group for group in groups if group & healing.winners), None)
         if right is None:
