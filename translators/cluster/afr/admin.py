@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 
 import anyio
@@ -26,6 +25,7 @@ from volgraph.graph.admin import (
     members_of,
 )
 from volgraph.graph.healing import Backlog, HealHistory, HealItem, HealProgress, HealReport, HealRequest
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.translator import implementation_of
 from volgraph.graph.walk import fill_paths, visit_tree
@@ -45,6 +45,8 @@ from .membership.reconfigure import Foreign, ForeignDisk, clear_disk_blame, file
 from .membership.state import Reject
 from .reconcile.policy import Policy
 from .superblock import ResyncMarker
+
+log = get_logger("afr")
 
 CONCURRENT_LOOKUPS = 64
 PATHS_SHOWN = 3
@@ -306,7 +308,7 @@ class RequestedHeal:
     async def _record_conflicts(self, gfids: Collection[Gfid]) -> None:
         """Record the conflicts without pending counters, so that `status` shows them even after a one-path heal."""
         if gfids:
-            with suppress(OSError):  # a replica went offline; the report still lists them
+            with ignoring(log):  # a replica went offline; the report still lists them
                 await note_undecided(self.afr, set(gfids).difference(await self.afr.crawler.marked() or ()))
 
 

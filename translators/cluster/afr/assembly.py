@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import TypeVar, cast
 
@@ -27,6 +26,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.admin import Diagnosable
 from volgraph.graph.healing import HealItem, HealReport
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.walk import WalkCounter
 
 from .changelog import DEFAULT_DIRTY_KEY, Field, Keys
@@ -58,6 +58,8 @@ from .strict.holds import DIRTY_KEY
 from .txn.dir_write import EntryWriter
 from .txn.eager_lock import OpenTransactions
 from .txn.inode_write import DataWriter
+
+log = get_logger("afr")
 
 P = TypeVar("P")
 
@@ -335,7 +337,7 @@ class Assembly(ReplicaSet):
         """
         await self.monitor.quiet()
         if len(self.replicas.up) > 1 and child_name in self.kept_out:
-            with suppress(OSError):  # a failing disk must not block the replacement of another
+            with ignoring(log):  # a failing disk must not block the replacement of another
                 await self.heal(told=told)
         self.crawler.after_accept = []
         numbers = [number for number, child in enumerate(self.children) if child.name == child_name]

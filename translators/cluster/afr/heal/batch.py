@@ -22,7 +22,6 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -50,6 +49,7 @@ from volgraph.graph.admin import find_all
 from volgraph.graph.features import InlineFile, features_of
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.helpers import CAPABILITY
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENT_KEY, MISSED_KEY, XATTR_BARRIER_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
@@ -82,6 +82,8 @@ from .data import SETID_BITS, log_data_heal, log_metadata_heal, wrote_all
 from .decisions import IS_MISSING, Step
 from .renames import find_missing_name
 from .run import Run
+
+log = get_logger("afr")
 
 # --- selecting files --------------------------------------------------------------------------------------------------
 # A batch takes small files of which some copies have missed changes and the others none. Everything else goes through
@@ -400,6 +402,9 @@ class Batch:
             file.answers, start = outcomes[start:end], end
         if all(each.error is None for each in outcomes):
             return list(files)
+        for each in outcomes:
+            if each.error is not None and each.errno not in harmless:
+                log_ignored(log, each.error)  # the file is healed individually
         return [file for file in files if all(each.ok or each.errno in harmless for each in file.answers)]
 
     def _nodes(self, children: Collection[int]) -> list[Translator]:
@@ -828,7 +833,7 @@ class DirectCopy:
         return made
 
     def _accept(self, directory: Gfid) -> bool:
-        with suppress(OSError):
+        with ignoring(log):
             return all(session.accepts(directory) for session in self._sessions)
         return False
 
@@ -837,12 +842,12 @@ class DirectCopy:
         staged, made = list[CopiedFile](), set[tuple[bytes, int]]()
         try:
             for missing in some:
-                with suppress(OSError):
+                with ignoring(log):
                     if (file := self._stage(missing)) is not None:
                         staged.append(file)
             if staged and await self._synced(barriers, XATTR_BARRIER_KEY) and self._is_usable():
                 for file in staged:
-                    with suppress(OSError):
+                    with ignoring(log):
                         for child in sorted(file.sinks):
                             self._sessions[child].publish(file.gfid)
                             made.add((file.place.name, child))
@@ -924,12 +929,14 @@ class DirectCopy:
             try:
                 if unchanged:
                     session.clear_counters(unchanged)
-            except OSError:
+            except OSError as error:
+                log_ignored(log, error)
                 failed.update(unchanged)
             for file in [file for file in marked if file.gfid not in unchanged]:
                 try:
                     await self._subtract(child, file)
-                except OSError:
+                except OSError as error:
+                    log_ignored(log, error)
                     failed.add(file.gfid)
         return [file for file in files if file.gfid not in failed]
 

@@ -15,6 +15,7 @@ from typing import Any
 from volgraph.graph import SEEK_DATA, SEEK_HOLE, Call, Fd, Gfid, Iatt, Loc, Translator, Xdata, children_first, fan_out
 from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import DAMAGED
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.sparse import next_data
 from volgraph.graph.xdata import ENCODED_KEY
@@ -29,6 +30,8 @@ from ..replica_set import ReplicaSet
 from ..report import difference
 from ..superblock import Identity
 from .context import HealContext
+
+log = get_logger("afr")
 
 BLOCK_BYTES = 1 << 20
 PATH_MAX = 65536
@@ -182,6 +185,7 @@ async def copies_equal_to(healing: HealContext, source: int, others: Collection[
     except OSError as error:
         if error.errno not in READ_ERRNOS:
             raise
+        log_ignored(log, error)
         return frozenset()
     return equal - {source}
 

@@ -14,10 +14,11 @@ import os
 import stat
 import time
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 
 from volgraph.graph import ROOT_LOC, Fd, Gfid, Iatt, Loc, Translator, fail
 from volgraph.graph.helpers import attributes_to_copy, copy_attributes
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.sparse import copy_sparse
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, is_conflict_copy, version_of
 from volgraph.translators.common.missed_changes import LACKED
@@ -32,6 +33,8 @@ from ..superblock import EVERY, ConflictCopy
 from .compare import PATH_MAX, own_xattrs
 from .context import HealContext
 from .decisions import Step
+
+log = get_logger("afr")
 
 # --- the list of conflict copies --------------------------------------------------------------------------------------
 # The list is stored on the root of each replica. A conflict copy is added before it gets its name, so that no crash
@@ -57,7 +60,7 @@ async def prune_conflict_copies(afr: ReplicaSet) -> None:
     """
     known = await _places(afr)
     if len(await _still_there(afr, known)) < len(known):
-        with suppress(OSError):  # a replica has just gone offline; the next heal retries
+        with ignoring(log):  # a replica has just gone offline; the next heal retries
             await _change(afr, forget=True)
 
 
@@ -74,7 +77,7 @@ async def _change(afr: ReplicaSet, new: Iterable[ConflictCopy] = (), forget: boo
         known = await _still_there(afr, known) if forget else known
         copies = tuple(dict.fromkeys((*new, *known)))
         for root in afr.replicas.online_roots():
-            with suppress(OSError):  # a full disk misses the update
+            with ignoring(log):  # a full disk misses the update
                 await root.store(conflict_copies=copies)
 
 
@@ -90,7 +93,8 @@ async def _lists(afr: ReplicaSet) -> list[Sequence[ConflictCopy]]:
     for root in afr.replicas.online_roots():
         try:
             found.append((await root.load("conflict_copies")).conflict_copies)
-        except OSError:
+        except OSError as error:
+            log_ignored(log, error)
             found.append(())
     return found
 
@@ -106,7 +110,7 @@ async def _still_there(afr: ReplicaSet, places: Iterable[ConflictCopy]) -> list[
 async def _count(afr: ReplicaSet, place: ConflictCopy) -> int:
     """Count the conflict copies at `place`, on the first replica that has the name or the directory."""
     for child in afr.replicas.children_up():
-        with suppress(OSError):
+        with ignoring(log):
             return await _count_on(afr, child, place)
     return 0
 
@@ -241,7 +245,7 @@ async def _copied(healing: HealContext, child: int, parent: Loc, iatt: Iatt, new
         await node.fsync(call, Fd(new, os.O_RDWR), 0)
         yield unfinished
     except OSError:
-        with suppress(OSError):
+        with ignoring(log):
             await node.unlink(call, unfinished)
         raise
 

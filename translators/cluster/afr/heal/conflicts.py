@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from itertools import pairwise
 
 import anyio.lowlevel
@@ -19,6 +18,7 @@ import attrs
 from volgraph.graph import ROOT_GFID, Gfid, Iatt, Loc, LookedUp, Outcome
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import Backlog, Conflict, HealItem, HealReport, NamedPath
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.walk import entries_below
 
 from ..assembly import Assembly
@@ -29,8 +29,11 @@ from ..reconcile.queries import has_competing_versions
 from ..report import NOWHERE_WHOLE, difference
 from ..scan import walk
 from .compare import CopyAttributes, device, difference_of_xattrs, has_all, targets
+from .decisions import skip_any_error
 from .history import history_of
 from .pending import LOOKED_AT_MAX, copies_with_counters, count
+
+log = get_logger("afr")
 
 DESCENDANTS_MAX = 10_000
 
@@ -150,7 +153,7 @@ async def _target_difference(afr: Assembly, copies: Mapping[str, Iatt]) -> str:
         return ""
     complete = [child for number, child in enumerate(afr.children) if number not in afr.replicas.resyncing]
     asked, gfid = [child for child in complete if child.name in copies], next(iter(copies.values())).gfid
-    with suppress(OSError):  # removed concurrently
+    with ignoring(log):  # removed concurrently
         if len(set(await targets(afr.replicas.own_call(), asked, gfid))) > 1:
             return "the copies have different targets"
     return ""
@@ -159,7 +162,7 @@ async def _target_difference(afr: Assembly, copies: Mapping[str, Iatt]) -> str:
 async def _some_below(afr: Assembly, top: Iatt) -> set[Gfid]:
     """Return an object and its descendants on any replica. A large tree is truncated, as the user is waiting."""
     found = {top.gfid}
-    async for directory in walk(afr.replicas.children_up, afr.replicas.own_call(), top.gfid, skips=lambda *_: True):
+    async for directory in walk(afr.replicas.children_up, afr.replicas.own_call(), top.gfid, skips=skip_any_error):
         found.update(iatt.gfid for iatt in directory.objects)
         if len(found) >= DESCENDANTS_MAX:
             break
@@ -242,6 +245,7 @@ class ConflictScan:
                 return False
             await afr.lookup(afr.replicas.own_call(), Loc(parent=parent, name=name))
         except OSError as error:
+            log_ignored(log, error)
             return error.errno == errno.EIO
         return False
 

@@ -16,7 +16,7 @@ import errno
 import math
 import os
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, ParamSpec, TypeVar
 
 from volgraph.graph import (
@@ -37,6 +37,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.fops import stamped
 from volgraph.graph.healing import Conflict, NameChange
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.xdata import BATCH_FSYNC_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
 from volgraph.translators.common.missed_changes import PreImage
@@ -70,6 +71,8 @@ from ..report import DAMAGED_ON, on_replicas
 from ..scan import find_on
 from .decisions import Step
 from .run import Run
+
+log = get_logger("afr")
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -600,7 +603,7 @@ class HealContext:
             pending = self.found[witness].record.pending
             update = clear({self.keys.pending[other]: about(pending[other], Kind.DATA) for other in holders})
             if len(update.values) < len(holders):
-                with suppress(OSError):
+                with ignoring(log):
                     await self.store(update, [witness])
 
     async def clear_dirty_flags(self, kind: Kind) -> None:

@@ -20,6 +20,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.healing import HealItem, HealReport, NamedPath
+from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import CONCURRENCY, run_concurrently
 
 from ..quorum import file_arbiters
@@ -47,6 +48,8 @@ from .scrub import bytes_to_read
 from .service import HealService
 from .sweep import Sweep
 from .throttle import HealProgress, Throttle
+
+log = get_logger("afr")
 
 FENCE_SECONDS = 2.0
 """How long a requested heal waits for fenced replicas. The caller's last fop may have fenced a distant one."""
@@ -194,6 +197,7 @@ class HealDaemon(HealService):
 
         def skips(child: Translator, error: OSError) -> bool:
             """Skip errors that concern one directory. The heal of that directory reports them."""
+            log.debug("%s: cannot list a directory on %s: %s", afr.name, child.name, error)
             if error.errno == errno.ENOTCONN:  # one disk of a pool is offline, perhaps behind a server
                 return child.state is State.UP and afr.replicas.index[child] in afr.replicas.up
             # A unify has lost a file, a mount hides the directory, or it is another user's.

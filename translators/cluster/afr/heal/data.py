@@ -36,7 +36,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.helpers import CAPABILITY
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint, has_event_loop
 from volgraph.graph.xdata import XATTR_BARRIER_KEY
@@ -647,7 +647,8 @@ class DataCopier:
             groups = await group_by_contents(
                 self.healing.afr, self.healing.call, files, frozenset(files), offset, length
             )
-        except OSError:  # the write will show which replica is failing
+        except OSError as error:  # the write will show which replica is failing
+            log_ignored(log, error)
             return set(self.sinks)
         alike = next(group for group in groups if self.source in group)
         self._differing_blocks = 0 if holding <= alike else self._differing_blocks + 1

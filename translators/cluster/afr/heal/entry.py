@@ -21,7 +21,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.healing import Conflict
 from volgraph.graph.helpers import NO_FILES
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.replies import FILE
 from volgraph.graph.runtime.concurrency import CONCURRENCY, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
@@ -855,6 +855,7 @@ class DirectoryHeal:
         try:
             return bool(gfids) and not await self.healing.any_has([child], min(gfids))
         except OSError as error:
+            log_ignored(log, error)
             return error.errno in DAMAGED
 
     async def _let_other_tasks_run(self, steps: float = 1) -> None:
@@ -1105,7 +1106,7 @@ async def settle_in_doubt(
         this_pass, waiting = waiting, []
         for gfid in this_pass:
             healing = HealContext(afr, gfid, afr.replicas.own_call(), run, some_copies=not afr.may_heal)
-            with suppress(OSError, HealDeferred, SplitBrain):
+            with suppress(HealDeferred, SplitBrain), ignoring(log):
                 try:
                     if await _is_in_doubt(healing) and (waits or await is_abandoned(afr, gfid)):
                         await _settle(healing, found)

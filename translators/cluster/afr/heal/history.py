@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
 
 import attrs
 
 from volgraph.graph import Call, Gfid, children_first
 from volgraph.graph._attrs import define, field
+from volgraph.graph.logs import get_logger, ignoring
 
 from ..replica_set import ReplicaSet
 from ..superblock import History, Root
+
+log = get_logger("afr")
 
 # --- heal history -----------------------------------------------------------------------------------------------------
 
@@ -20,7 +22,7 @@ async def history_of(afr: ReplicaSet) -> History:
     """Return the merged history of the online replicas, each of which may have missed updates."""
     found = [History()]
     for root in afr.replicas.online_roots():
-        with suppress(OSError):
+        with ignoring(log):
             found.append((await root.load("history")).history)
     latest = max(found, key=lambda each: (each.compared_at, len(each.undecided)))
     return History(max(each.healed_at for each in found), latest.compared_at, latest.undecided)
@@ -42,7 +44,7 @@ async def note_undecided(afr: ReplicaSet, found: Collection[Gfid], resolved: Col
 
 async def _store(afr: ReplicaSet, history: History) -> None:
     for root in afr.replicas.online_roots():
-        with suppress(OSError):  # a full or read-only disk misses the update
+        with ignoring(log):  # a full or read-only disk misses the update
             await root.store(history=history)
 
 
@@ -52,7 +54,7 @@ async def stored_leaves(afr: ReplicaSet) -> dict[str, int]:
     if not clients:
         return {}
     for root in afr.replicas.online_roots():
-        with suppress(OSError):
+        with ignoring(log):
             found |= (await root.load("leaves")).leaves
     return {name: count for name, count in found.items() if name in clients}
 
@@ -61,7 +63,7 @@ async def store_leaves(afr: ReplicaSet, counts: Mapping[str, int]) -> None:
     """Update the recorded numbers on each online replica. A mirror of plain bricks never gets a record."""
     leaves = {name: count for name, count in {**await stored_leaves(afr), **counts}.items() if count > 1}
     for root in afr.replicas.online_roots():
-        with suppress(OSError):  # a full or read-only disk misses the update
+        with ignoring(log):  # a full or read-only disk misses the update
             if (await root.load("leaves")).leaves != leaves:
                 await root.store(leaves=leaves)
 
@@ -88,7 +90,7 @@ class ScrubCursor:
     async def in_turn(self, gfids: Iterable[Gfid]) -> list[Gfid]:
         """Sort the objects, starting with those that the last scrub did not reach."""
         order, last = sorted(gfids), b""
-        with suppress(OSError):
+        with ignoring(log):
             last = (await self._root.load("scrub_cursor")).scrub_cursor
         rest = [gfid for gfid in order if gfid > last]
         return rest + order[: len(order) - len(rest)]
@@ -98,12 +100,12 @@ class ScrubCursor:
         now = self._afr.seams.clock.monotonic()
         if now - self._stored_at >= CURSOR_SECONDS:
             self._stored_at = now
-            with suppress(OSError):
+            with ignoring(log):
                 await self._root.store(scrub_cursor=gfid)
 
     async def ended(self) -> None:
         """Remove the cursor at the end of a scrub."""
-        with suppress(OSError):
+        with ignoring(log):
             await self._root.erase("scrub_cursor")
 
     @property

@@ -15,12 +15,11 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Sequence
-from contextlib import suppress
 
 from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, children_first, fan_out
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Checkable, Finding, find_all
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.status import SPEC, Remedy, one_line, refusal, remedies_of
 from volgraph.graph.walk import TreeWalker, skip_unreadable
 from volgraph.graph.xdata import LOST_KEY
@@ -53,7 +52,8 @@ async def reports_loss(afr: ReplicaSet, child: Translator, loc: Loc) -> bool:
     """Only a pool that understands `LOST_KEY` confirms a loss. Any other node would unlink unconditionally."""
     try:
         return LOST_KEY in (await child.getxattr(afr.replicas.own_call(), loc, LOST_KEY)).values
-    except OSError:
+    except OSError as error:
+        log_ignored(log, error)
         return False
 
 
@@ -64,26 +64,27 @@ async def _lost_files(afr: ReplicaSet, child: Translator) -> dict[Gfid, list[Los
         return found
     async for directory in TreeWalker(child, call, on_error=skip_unreadable):
         directory.subdirectories.clear()  # the lookups decide
-        with suppress(OSError):  # the heal of the directory reports this
-            for entry in directory.entries:
-                if entry.iatt is not None and not entry.iatt.is_dir:
-                    continue
-                loc, path = directory.loc_of(entry.name), directory.path_of(entry.name)
-                try:
-                    iatt = (await child.lookup(call, loc)).iatt  # also creates a directory on the new disk
-                except OSError as error:
-                    if error.errno == errno.EIO and (gfid := await _lost_gfid(afr, child, loc)):
-                        found.setdefault(gfid, []).append(LostEntry(loc, path))
-                else:
-                    if iatt.is_dir:
-                        directory.subdirectories[entry.name] = iatt.gfid
+        for entry in directory.entries:
+            if entry.iatt is not None and not entry.iatt.is_dir:
+                continue
+            loc, path = directory.loc_of(entry.name), directory.path_of(entry.name)
+            try:
+                iatt = (await child.lookup(call, loc)).iatt  # also creates a directory on the new disk
+            except OSError as error:
+                log_ignored(log, error)  # the heal of the directory reports it
+                if error.errno == errno.EIO and (gfid := await _lost_gfid(afr, child, loc)):
+                    found.setdefault(gfid, []).append(LostEntry(loc, path))
+            else:
+                if iatt.is_dir:
+                    directory.subdirectories[entry.name] = iatt.gfid
     return found
 
 
 async def _lost_gfid(afr: ReplicaSet, child: Translator, loc: Loc) -> Gfid | None:
     try:
         gfid = (await child.lookup(Call(), loc)).iatt.gfid  # an application's lookup is served by the pool's namespace
-    except OSError:
+    except OSError as error:
+        log_ignored(log, error)
         return None
     return gfid if await reports_loss(afr, child, Loc(gfid)) else None
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
-from contextlib import suppress
 from itertools import islice
 
 from volgraph.graph import ROOT_LOC, Answers, Call, Gfid, Loc, LookedUp, Translator, children_first
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.healing import Backlog
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.walk import count_entries
 from volgraph.translators.common.missed_changes import LACKED
@@ -28,6 +28,9 @@ from ..read.lookup import has_abandoned_change
 from ..replica_set import ReplicaSet
 from ..scan import path_of_directory, walk
 from .context import lacking
+from .decisions import skip_any_error
+
+log = get_logger("afr")
 
 # --- replicas that are stale only in damaged objects ------------------------------------------------------------------
 # Detection of replicas that are stale only in objects which their file system reports as damaged.
@@ -78,7 +81,7 @@ async def _below_damaged(afr: ReplicaSet, call: Call, child: int, damaged: set[G
     """Return what other replicas have in the child's `damaged` directories, and in `absent` ones below those."""
     others, found = [other for other in afr.replicas.children_up() if afr.replicas.index[other] != child], set[Gfid]()
     for gfid in sorted(damaged):
-        async for directory in walk(others, call, gfid, skips=lambda *_: True):
+        async for directory in walk(others, call, gfid, skips=skip_any_error):
             found |= {iatt.gfid for iatt in directory.objects}
             directory.entries = [each for each in directory.entries if each.iatt and each.iatt.gfid in absent]
     return found
@@ -88,6 +91,7 @@ async def _can_list(afr: ReplicaSet, directory: Gfid, child: int) -> bool:
     try:
         await entries_of(afr.children[child], afr.replicas.own_call(), directory)
     except OSError as error:
+        log_ignored(log, error)
         return error.errno not in DAMAGED
     return True
 
@@ -194,7 +198,7 @@ async def _has_name_in_conflict(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int
     if not copies.keys() <= blamed or not next(iter(copies.values())).iatt.is_dir:
         return False
     call = afr.replicas.own_call()
-    with suppress(OSError):
+    with ignoring(log):
         for name, parts in islice((await first_journal_page(afr, call, gfid)).items(), NAMES_MAX):
             if name and len(parts) > 1 and all(pre_image == LACKED for pre_image in parts.values()):
                 found = copies_of(afr.replicas.keys, await look(afr, call, Loc(parent=gfid, name=name)))

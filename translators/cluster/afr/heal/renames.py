@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from contextlib import suppress
 
 import attrs
 
@@ -25,6 +24,7 @@ from volgraph.graph import (
     Translator,
     children_first,
 )
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.xdata import PATH_KEY
 from volgraph.translators.common.missed_changes import LACKED, NOTHING
 
@@ -47,6 +47,8 @@ from ..scan import MISSED, index_of, is_at, walk
 from .context import HealBlocked, HealContext
 from .run import Run
 
+log = get_logger("afr")
+
 # --- out-of-band renames ----------------------------------------------------------------------------------------------
 # A file that was renamed out of band on an offline replica, and since written through the volume, is two files now:
 # `mv x x.old` is a common way to make a backup. But both have the same gfid, and no counter shows the rename. So before
@@ -63,7 +65,7 @@ async def find_missing_name(healing: HealContext, source: int, sinks: Collection
     local = list(filter(_is_local, old))
     if not local or healing.copies[source].iatt.nlink > 1 or healing.gfid in healing.run.renames.renamed:
         return None
-    with suppress(OSError):
+    with ignoring(log):
         place = await healing.run.renames.locator.find_bounded(healing.child(source), healing.call, healing.gfid)
         for child in local:
             if place is not None and not await is_at(child, healing.call, place, healing.gfid):
@@ -171,7 +173,7 @@ async def all_ancestors(afr: ReplicaSet, run: Run, objects: Iterable[tuple[int, 
 async def ancestors_on(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> list[Gfid]:
     """Return the ancestors of an object on one child, starting with its parent."""
     call, ancestors = afr.replicas.own_call(), list[Gfid]()
-    with suppress(OSError):  # the child lacks it, or the next heal retries
+    with ignoring(log):  # the child lacks it, or the next heal retries
         while gfid != ROOT_GFID:
             gfid = (await run.renames.locator.find(afr.children[child], call, gfid)).parent
             ancestors.append(gfid)
@@ -182,7 +184,7 @@ async def is_below(afr: ReplicaSet, run: Run, gfid: Gfid, names: Collection[tupl
     """Return whether any replica has the object at or below one of these (directory, name) pairs."""
     for child in sorted(afr.replicas.up):
         here = gfid
-        with suppress(OSError):  # the child lacks it, or the next heal retries
+        with ignoring(log):  # the child lacks it, or the next heal retries
             while here != ROOT_GFID:
                 place = await run.renames.locator.find(afr.children[child], afr.replicas.own_call(), here)
                 if (place.parent, place.name) in names:
@@ -395,7 +397,7 @@ async def protect_if_archived(healing: HealContext) -> bool:
 async def _archived(healing: HealContext, other: int, child: int) -> Gfid | None:
     """Return the directory on the path to this one on `child` that was replaced on `other`, or None."""
     call, parent = healing.call, ROOT_GFID
-    with suppress(OSError):
+    with ignoring(log):
         for name in filter(None, (await _path_on(healing, child, healing.gfid)).split(b"/")):
             place = Loc(parent=parent, name=name)
             own, others = [(await healing.child(each).lookup(call, place)).iatt.gfid for each in (child, other)]
@@ -453,6 +455,6 @@ async def _path_inside(healing: HealContext, child: int, directory: Gfid, ancest
 
 async def _path_on(healing: HealContext, child: int, directory: Gfid) -> bytes:
     """Return the path of a directory on one replica, or `b""` if the replica does not report it."""
-    with suppress(OSError):
+    with ignoring(log):
         return bytes((await healing.child(child).getxattr(healing.call, Loc(directory), PATH_KEY)).values[PATH_KEY])
     return b""

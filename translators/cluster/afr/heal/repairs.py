@@ -20,6 +20,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ReplicasDiffer
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 
 from ..changelog import Kind
 from ..read.inspection import ABSENT
@@ -46,6 +47,8 @@ from .run import Run, RunRequest, configured_policy, ignore
 from .runner import HealRunner
 from .scheduler import HealQueue
 from .service import Faults
+
+log = get_logger("afr")
 
 R = TypeVar("R")
 
@@ -80,7 +83,8 @@ class CallerRepairs:
                     await detect_restored_counters(healing, quick=True)
                     self.afr.replicas.uncompared.discard(gfid)
                     await healing.inspect()
-        except (OSError, HealDeferred, SplitBrain):
+        except (OSError, HealDeferred, SplitBrain) as error:
+            log_ignored(log, error)
             return False
         if healing.propagates_edit:
             await self._propagate_edit(healing)
@@ -95,7 +99,7 @@ class CallerRepairs:
         healing.request_comparison(edited.gfid)
         healing.propagates_edit, healing.rules = True, edited.rules
         # The other copies are already blamed, so the next heal continues after a failure.
-        with suppress(OSError, HealDeferred, SplitBrain), self.faults.as_errors(edited.gfid):
+        with suppress(HealDeferred, SplitBrain), ignoring(log), self.faults.as_errors(edited.gfid):
             await heal_object(healing, ignore)
 
     async def compare(self, gfid: Gfid) -> None:
@@ -121,7 +125,7 @@ class CallerRepairs:
         """Compare a file in the background, and heal it. A replica has reported corruption to a reader."""
 
         async def compare() -> None:
-            with suppress(OSError):
+            with ignoring(log):
                 await self.compare(gfid)
                 self.afr.healer.wake()
             self._being_compared.discard(gfid)
@@ -157,7 +161,7 @@ class CallerRepairs:
             return
         healing = HealContext(self.afr, gfid, self.afr.replicas.own_call())
         # The copies are already blamed, so the next heal continues after a failure.
-        with suppress(OSError, HealDeferred, SplitBrain), self.faults.as_errors(gfid):
+        with suppress(HealDeferred, SplitBrain), ignoring(log), self.faults.as_errors(gfid):
             await healing.inspect()
             if healing.size <= QUICK_BYTES_MAX:
                 await heal_object(healing, ignore)
@@ -197,7 +201,7 @@ class CallerRepairs:
     async def settle_ancestors(self, directory: Gfid) -> None:
         """Call `settle` for each component of the path to a directory that a replica lacks."""
         parent, call = ROOT_GFID, self.afr.replicas.own_call()
-        with suppress(OSError):
+        with ignoring(log):
             for name in filter(None, (await path_of_directory(self.afr, directory)).split(b"/")):
                 await self.settle(parent, name)
                 parent = (await lookup(self.afr, call, Loc(parent=parent, name=name), settled=True)).iatt.gfid
@@ -208,7 +212,7 @@ class CallerRepairs:
         Unless `waits` is set, directories that other clients have locked are skipped.
         """
         run = Run()
-        with suppress(OSError), self.faults.as_errors("an object that a client is waiting for"):
+        with ignoring(log), self.faults.as_errors("an object that a client is waiting for"):
             marked = {*directories, *(await self.afr.healer.marked([UNDER_CHANGE]) or ())}
             await settle_in_doubt(self.afr, run, marked, ignore, waits)
             for gfid, remarks in run.results.remarks.items():
@@ -275,7 +279,8 @@ class CallerRepairs:
         except MembershipChanged:
             run.renames.locator, run.renames.used_alone = GfidLocator(), {}  # cached for the former membership
             return await self._settle(run, directory, name, frees)
-        except (OSError, HealDeferred, SplitBrain):
+        except (OSError, HealDeferred, SplitBrain) as error:
+            log_ignored(log, error)
             return False
         finally:
             self.runner.report_later(healing)

@@ -22,6 +22,7 @@ from contextlib import suppress
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, Translator
 from volgraph.graph._attrs import define
 from volgraph.graph.healing import HealItem, HealReport, NamedPath
+from volgraph.graph.logs import get_logger, ignoring
 
 from ..changelog import Changelog, Kind, Update
 from ..listing import HIDDEN
@@ -34,6 +35,8 @@ from ..scan import walk
 from .context import HealContext, HealDeferred
 from .decisions import Step
 from .run import OnHealed
+
+log = get_logger("afr")
 
 # --- agreeing on the arbiters -----------------------------------------------------------------------------------------
 # Every copy must record the same set of arbiters. Copies may disagree if a replica was offline when the set changed, or
@@ -245,7 +248,7 @@ async def drop_unwanted_copies(afr: ReplicaSet, failed: Sequence[HealItem], comp
     Called after a heal has failed for those files. Return whether any copy was dropped.
     """
     counts, any_dropped = ReplicaCounts(afr), False
-    with suppress(OSError):  # the report already shows the error
+    with ignoring(log):  # the report already shows the error
         if afr.wanted_copies.everywhere or (await counts.is_settled() and not compares):
             return False
         wrong = await counts.wrong()

@@ -20,6 +20,7 @@ import anyio
 from volgraph.graph import ROOT_GFID, Answers, Call, Fd, Gfid, Iatt, Loc, LookedUp, Translator
 from volgraph.graph._attrs import define, field
 from volgraph.graph.features import LISTING_BYTES
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import CONCURRENCY, Window, open_window, run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint
 
@@ -29,6 +30,8 @@ from .batch import BYTES_MAX, LOCKED_MAX, can_batch_heal, is_small_file
 from .context import lacking
 from .run import Run
 from .throttle import OBJECT_BYTES
+
+log = get_logger("afr")
 
 HEALS_MAX = 64
 """The number of heals in either phase. Only `CONCURRENCY` of them may be of objects that are copied alone."""
@@ -180,7 +183,8 @@ class HealQueue:
             return max(OBJECT_BYTES, *(copy.iatt.size for copy in copies.values()))
         try:
             return await self._size_of_directory(afr.children[min(sources)], gfid)
-        except OSError:  # its heal reports the error
+        except OSError as error:  # its heal reports the error
+            log_ignored(log, error)
             return ALONE
 
     async def _size_of_directory(self, child: Translator, gfid: Gfid) -> int:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from functools import partial
 
 from volgraph.graph import Gfid, Iatt
+from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, open_window, run_concurrently
 from volgraph.translators.common.cluster import is_conflict_copy
 
@@ -25,6 +25,8 @@ from .renames import has_move_counters
 from .resync import heal_nested_split_brain
 from .run import Run
 from .throttle import ScrubThrottle
+
+log = get_logger("afr")
 
 GROUP_MAX = 128
 """The number of objects that are looked up together."""
@@ -72,8 +74,10 @@ async def _check(
     test: Callable[[HealContext], Awaitable[bool]], results: dict[Gfid, bool], healing: HealContext
 ) -> None:
     results[healing.gfid] = False
-    with suppress(Exception):  # even a bug must fail only this object, whose heal repeats the step and reports it
+    try:
         results[healing.gfid] = await test(healing)
+    except Exception as error:  # even a bug must fail only this object, whose heal repeats the step and reports it
+        log_ignored(log, error)
 
 
 async def _has_no_counters(healing: HealContext) -> bool:

@@ -7,7 +7,7 @@ import math
 import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from traceback import extract_tb
 from typing import TypeAlias
 
@@ -20,7 +20,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealReport
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 
 from ..reconcile.policy import Policy
 from ..replica_set import ReplicaSet
@@ -188,7 +188,8 @@ class HealService(ABC):
                     self.pause = PAUSE_SECONDS
                 elif self.trouble or self.afr.replicas.all_online:
                     self.wake_later()  # otherwise a returning child wakes the healer
-        except OSError:
+        except OSError as error:
+            log_ignored(log, error)
             self.wake_later()
         finally:
             running, self._running = self._running, None
@@ -209,7 +210,7 @@ class HealService(ABC):
     async def rest(self) -> None:
         """Wait until no background heal is running."""
         while self._running is not None:
-            with suppress(OSError):
+            with ignoring(log):
                 await self._running
 
     async def marked(self, indices: Sequence[str] = INDICES, on: Collection[int] | None = None) -> set[Gfid] | None:

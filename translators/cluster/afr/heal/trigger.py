@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import errno
 import math
-from contextlib import suppress
 
 from volgraph.graph import ROOT_LOC, Call, Gfid, Loc, State, Translator, children_first
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealReport
+from volgraph.graph.logs import get_logger, ignoring
 
 from ..assembly import Assembly
+
+log = get_logger("afr")
 
 FULL = (errno.ENOSPC, errno.EDQUOT)
 POLL_SECONDS = 5.0
@@ -81,7 +83,7 @@ class HealTrigger:
             for child in sorted(self.afr.replicas.up):  # a disk may have been restored in place
                 self.afr.monitor.probe(child)
             before = marked
-            with suppress(OSError):
+            with ignoring(log):
                 marked = await self.afr.crawler.outstanding()
             recent = {gfid: at for gfid, at in self._woken.items() if gfid in marked and now - at < AGAIN_SECONDS}
             self._woken = recent
@@ -101,7 +103,7 @@ class HealTrigger:
         Its pending counters stay until the operator decides, so they cannot signal a further conflict.
         """
         for directory, before in list(self._undecided.items()):
-            with suppress(OSError):
+            with ignoring(log):
                 changed = await self._times_of(directory)
                 if changed != before:
                     await self.afr.heal(directory)
@@ -124,6 +126,6 @@ class HealTrigger:
 
 
 async def _free_bytes(brick: Translator) -> int:
-    with suppress(OSError):
+    with ignoring(log):
         return (await brick.statfs(Call(), ROOT_LOC)).room
     return 0
