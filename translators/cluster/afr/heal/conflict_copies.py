@@ -27,6 +27,7 @@ from ..changelog import Kind
 from ..listing import COPYING, entries_of
 from ..locks.held import held
 from ..locks.internal import InodeLock
+from ..read.inspection import ABSENT
 from ..replica_set import ReplicaSet
 from ..report import on_replicas
 from ..superblock import EVERY, ConflictCopy
@@ -108,11 +109,19 @@ async def _still_there(afr: ReplicaSet, places: Iterable[ConflictCopy]) -> list[
 
 
 async def _count(afr: ReplicaSet, place: ConflictCopy) -> int:
-    """Count the conflict copies at `place`, on the first replica that has the name or the directory."""
+    """Count the conflict copies at `place`, on the first replica that has the name or the directory.
+
+    If a replica cannot tell, one is assumed to exist. Otherwise a transient error would drop it from the list for good.
+    """
+    assumed = 0
     for child in afr.replicas.children_up():
-        with ignoring(log):
+        try:
             return await _count_on(afr, child, place)
-    return 0
+        except OSError as error:
+            if error.errno not in (*ABSENT, errno.ENOTDIR):
+                log_ignored(log, error)
+                assumed = 1
+    return assumed
 
 
 async def _count_on(afr: ReplicaSet, child: Translator, place: ConflictCopy) -> int:

@@ -24,7 +24,8 @@ from volgraph.graph import (
     Translator,
     children_first,
 )
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.xdata import PATH_KEY
 from volgraph.translators.common.missed_changes import LACKED, NOTHING
 
@@ -181,15 +182,19 @@ async def ancestors_on(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> lis
 
 
 async def is_below(afr: ReplicaSet, run: Run, gfid: Gfid, names: Collection[tuple[Gfid, bytes]]) -> bool:
-    """Return whether any replica has the object at or below one of these (directory, name) pairs."""
+    """Return whether any replica has the object at or below one of these (directory, name) pairs, or may have."""
     for child in sorted(afr.replicas.up):
         here = gfid
-        with ignoring(log):  # the child lacks it, or the next heal retries
+        try:
             while here != ROOT_GFID:
                 place = await run.renames.locator.find(afr.children[child], afr.replicas.own_call(), here)
                 if (place.parent, place.name) in names:
                     return True
                 here = place.parent
+        except OSError as error:
+            if error.errno not in ABSENT:
+                log_ignored(log, error)
+                return True
     return False
 
 
@@ -361,6 +366,9 @@ async def _is_anywhere(healing: HealContext, gfid: Gfid) -> bool:
 # that name, but a heal applies them to the renamed object. They must not destroy anything in it: what they overwrite or
 # replace is saved as a conflict copy, and what they remove is kept.
 
+NO_PATH = (*ABSENT, *DAMAGED, *filter(None, UNUSABLE), errno.ENOTDIR, errno.ENODATA, errno.EOPNOTSUPP)
+"""Errors that a retry would meet again. Any other must fail the heal, which would otherwise empty an archive."""
+
 
 async def protect_archive(healing: HealContext, child: int, old: Iatt, others: Collection[int]) -> None:
     """Protect the tree `old`, which `child` has at a name where the `others` have a different object.
@@ -397,7 +405,7 @@ async def protect_if_archived(healing: HealContext) -> bool:
 async def _archived(healing: HealContext, other: int, child: int) -> Gfid | None:
     """Return the directory on the path to this one on `child` that was replaced on `other`, or None."""
     call, parent = healing.call, ROOT_GFID
-    with ignoring(log):
+    with ignoring(log, *NO_PATH):
         for name in filter(None, (await _path_on(healing, child, healing.gfid)).split(b"/")):
             place = Loc(parent=parent, name=name)
             own, others = [(await healing.child(each).lookup(call, place)).iatt.gfid for each in (child, other)]
@@ -455,6 +463,6 @@ async def _path_inside(healing: HealContext, child: int, directory: Gfid, ancest
 
 async def _path_on(healing: HealContext, child: int, directory: Gfid) -> bytes:
     """Return the path of a directory on one replica, or `b""` if the replica does not report it."""
-    with ignoring(log):
+    with ignoring(log, *NO_PATH):
         return bytes((await healing.child(child).getxattr(healing.call, Loc(directory), PATH_KEY)).values[PATH_KEY])
     return b""
