@@ -11,7 +11,8 @@ from tests.support.simulation import tiered_scenarios as scenarios
 from tests.support.simulation.tiered_scenarios import add_to_flag, at, inner_mirror
 from volgraph.graph import NULL_GFID, Call, Gfid
 from volgraph.graph.xdata import PRE_IMAGE_KEY
-from volgraph.testing import afr, brick, draw_faults, draw_workload, run, simulate, violations
+from volgraph.testing import afr, brick, draw_faults, draw_workload, run, simulate
+from volgraph.testing.simulation.history import violations
 from volgraph.translators import Afr, Memory, Unify
 from volgraph.translators.common.missed_changes import expecting
 

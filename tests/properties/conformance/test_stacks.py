@@ -11,7 +11,7 @@ from tests.support.cases import soak, soak_except
 from tests.support.mirrors import memory_mirror
 from tests.support.protocol.wired import Wired, wired
 from volgraph.graph import Loc, Translator, children_first, features_of
-from volgraph.testing import check
+from volgraph.testing import CheckFailed, check_conformance
 from volgraph.testing.conformance.catalog import contracts
 from volgraph.testing.conformance.features import fast_paths
 from volgraph.testing.conformance.harness import Contract
@@ -82,13 +82,13 @@ CLUSTERS: dict[str, Callable[[], Translator]] = {
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.parametrize("brick", BRICKS)
 def test_posix_brick_passes_conformance_suite(brick, backend, tmp_path):
-    check(lambda child: child, brick=lambda: BRICKS[brick](tempfile.mkdtemp(dir=tmp_path)), backend=backend)
+    check_conformance(brick=lambda: BRICKS[brick](tempfile.mkdtemp(dir=tmp_path)), backend=backend)
 
 
 @pytest.mark.parametrize("backend", ["asyncio", soak("trio")])
 @pytest.mark.parametrize("stack", LAYERS)
 def test_layered_stack_passes_conformance_suite(stack, backend, tmp_path):
-    check(lambda child: child, brick=lambda: LAYERS[stack](tempfile.mkdtemp(dir=tmp_path)), backend=backend)
+    check_conformance(brick=lambda: LAYERS[stack](tempfile.mkdtemp(dir=tmp_path)), backend=backend)
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_layered_stack_passes_conformance_suite(stack, backend, tmp_path):
     ),
 )
 def test_cluster_passes_conformance_suite(stack, backend):
-    check(lambda child: child, brick=CLUSTERS[stack], backend=backend, only=contracts(brick=False))
+    check_conformance(brick=CLUSTERS[stack], backend=backend, only=contracts(brick=False))
 
 
 # --- with all features on, and with all off ---------------------------------------------------------------------------
@@ -133,7 +133,7 @@ ONE_ORDER = [attrs.evolve(each, orders=1) for each in contracts(brick=False) if 
 @pytest.mark.parametrize("disable", ["", "all"], ids=["on", "off"])
 @pytest.mark.parametrize("stack", [soak(stack) if stack == "served-afr" else stack for stack in WITH_FEATURES])
 def test_every_contract_holds_with_and_without_features(stack, disable, tmp_path):
-    check(lambda child: child, brick=lambda: WITH_FEATURES[stack](tmp_path), only=ONE_ORDER, disable=disable)
+    check_conformance(brick=lambda: WITH_FEATURES[stack](tmp_path), only=ONE_ORDER, disable=disable)
 
 
 def test_disabling_features_applies_to_every_node():
@@ -141,9 +141,9 @@ def test_disabling_features_applies_to_every_node():
         for node in children_first(bench.top):
             assert features_of(node) == features_of(node).only()
 
-    check(lambda child: Afr("mirror", [served(child)]), only=[Contract(nothing_is_offered)], disable="all")
-    with pytest.raises(AssertionError, match="nothing_is_offered"):
-        check(lambda child: Afr("mirror", [served(child)]), only=[Contract(nothing_is_offered)])
+    check_conformance(lambda child: Afr("mirror", [served(child)]), only=[Contract(nothing_is_offered)], disable="all")
+    with pytest.raises(CheckFailed, match="nothing_is_offered"):
+        check_conformance(lambda child: Afr("mirror", [served(child)]), only=[Contract(nothing_is_offered)])
 
 
 class CaseSwapper(Translator):
@@ -168,6 +168,6 @@ def test_contracts_detect_wrongly_declared_features(contract):
     def stack(child):
         return CaseSwapper("swaps", [Afr("mirror", [child])])
 
-    check(stack, only=[contract], disable="all")
-    with pytest.raises(AssertionError, match=contract.name):
-        check(stack, only=[contract])
+    check_conformance(stack, only=[contract], disable="all")
+    with pytest.raises(CheckFailed, match=contract.name):
+        check_conformance(stack, only=[contract])

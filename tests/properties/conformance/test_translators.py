@@ -54,4 +54,4 @@ def test_brick_with_worker_thread_passes_conformance_suite(tmp_path: Path, backe
         path.mkdir()
         return Posix("brick", directory=str(path), metadata=mode if os.geteuid() == 0 else "sidecar", io_mode="worker")
 
-    testing.check(lambda child: child, brick=brick, backend=backend, only=contracts())
+    testing.check_conformance(brick=brick, backend=backend, only=contracts())

@@ -116,8 +116,8 @@ def test_planted_bug_is_found_and_shrunk_to_few_steps(defect: str, tmp_path: Pat
     steps = eval(report[report.index("replay=") + len("replay=") : -1])
     assert 2 <= len(steps) <= 8, report
     with pytest.raises(AssertionError):
-        testing.like_a_directory(lambda brick: brick, brick=mutant, folder=tmp_path, replay=steps)
-    testing.like_a_directory(lambda brick: brick, folder=tmp_path, replay=steps)
+        testing.check_against_directory(brick=mutant, temp_dir=tmp_path, replay=repr(steps))
+    testing.check_against_directory(temp_dir=tmp_path, replay=repr(steps))
 
 
 def test_directory_check_reports_unexpected_exception(tmp_path: Path) -> None:
@@ -126,7 +126,9 @@ def test_directory_check_reports_unexpected_exception(tmp_path: Path) -> None:
             raise ZeroDivisionError
 
     with pytest.raises(AssertionError, match="the stack raised ZeroDivisionError"):
-        testing.like_a_directory(lambda brick: Buggy("b", [brick]), folder=tmp_path, replay=[("statvfs", b"")])
+        testing.check_against_directory(
+            lambda brick: Buggy("b", [brick]), temp_dir=tmp_path, replay=repr([("statvfs", b"")])
+        )
 
 
 def test_directory_check_reports_hanging_translator(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,7 +138,9 @@ def test_directory_check_reports_hanging_translator(tmp_path: Path, monkeypatch:
 
     monkeypatch.setattr("volgraph.testing.model.runner.SECONDS_MAX", 0.05)
     with pytest.raises(AssertionError, match="did not finish in"):
-        testing.like_a_directory(lambda brick: Stuck("b", [brick]), folder=tmp_path, replay=[("statvfs", b"")])
+        testing.check_against_directory(
+            lambda brick: Stuck("b", [brick]), temp_dir=tmp_path, replay=repr([("statvfs", b"")])
+        )
 
 
 # --- as an ordinary user ---------------------------------------------------------------------------------------------
@@ -220,7 +224,7 @@ def test_intended_differences_can_be_excluded_from_directory_check() -> None:
     def check_without(*left_out: str) -> Tally:
         steps = [("write_bytes", b"a", b"A"), ("link", b"a", b"b"), ("unlink", b"a"), ("listdir", b"")]
         without = dict.fromkeys(left_out, "a trash can")
-        return testing.like_a_directory(lambda disk: Trash("trash", [disk]), replay=steps, without=without)
+        return testing.check_against_directory(lambda disk: Trash("trash", [disk]), replay=repr(steps), without=without)
 
     assert str(check_without("/.trash", "nlink")).endswith("\nskipped /.trash: a trash can\nskipped nlink: a trash can")
     assert "unlink" not in check_without("/.trash", "unlink").steps

@@ -127,8 +127,8 @@ REPLICA_FAILS: dict[str, list[Step]] = {
 def test_regression_steps_match_plain_directory(name: str, backend: str, tmp_path: Path) -> None:
     bricks = Bricks(tmp_path)
     for steps in AS_ANY_USER.values():
-        testing.like_a_directory(
-            lambda brick: brick, brick=lambda: STACKS[name](bricks), backend=backend, folder=tmp_path, replay=steps
+        testing.check_against_directory(
+            brick=lambda: STACKS[name](bricks), backend=backend, temp_dir=tmp_path, replay=repr(steps)
         )
 
 
@@ -148,4 +148,4 @@ def test_mirror_matches_directory_when_replica_fails_at_any_fop(what: str, tmp_p
         return Afr("m", copies, read_subvolume="fall")
 
     for _ in range(70):
-        testing.like_a_directory(lambda brick: brick, brick=mirror, folder=tmp_path, replay=REPLICA_FAILS[what])
+        testing.check_against_directory(brick=mirror, temp_dir=tmp_path, replay=repr(REPLICA_FAILS[what]))

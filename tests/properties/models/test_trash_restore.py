@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 CHILDREN = {
     "mirror": memory_mirror,
-    "degraded": lambda: Afr("mirror", [Memory("a"), Memory("b"), testing.Fated("link", [Memory("c")])]),
+    "degraded": lambda: Afr("mirror", [Memory("a"), Memory("b"), testing.FaultInjector("link", [Memory("c")])]),
     "pool": lambda: Unify("pool", [Memory("a"), Memory("b")], namespace=Memory("names")),
     "distribute": lambda: Distribute("all", [Memory("a"), Memory("b")]),
     "shard": lambda: Shard("shard", [Memory("a")], shard_block_size=1024),

@@ -2,7 +2,8 @@
 
 import pytest
 
-from volgraph.testing import History, Tree, afr, assert_invariants, brick, simulate, unify
+from volgraph.testing import History, Tree, afr, brick, simulate, unify
+from volgraph.testing.simulation.history import failure_report
 from volgraph.testing.simulation.plan import Do, Fault, Go, Step
 
 PAIRS = afr("top", afr("left", brick("a"), brick("b")), afr("right", brick("c"), brick("d")))
@@ -157,7 +158,7 @@ def run(what: str) -> History:
 
 @pytest.mark.parametrize("what", PLANS)
 def test_regression_plan_violates_no_invariant(what: str) -> None:
-    assert_invariants(run(what))
+    assert not failure_report(run(what))
 
 
 @pytest.mark.usefixtures("no_generation_updates")

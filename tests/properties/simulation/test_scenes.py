@@ -11,8 +11,10 @@ from hypothesis import Phase, find, given, settings
 
 from tests.support.cases import soak
 from tests.support.simulation.quorum import Quorum, broken
-from volgraph.testing import Broken, SimLivelock, _options, hunt, play, scenes
+from volgraph.testing import CheckFailed, SimLivelock, _options, check_consistency, scenes
+from volgraph.testing.simulation.consistency import perform
 from volgraph.testing.simulation.scene import Done, read, text_of, wrong
+from volgraph.testing.simulation.stage import Files
 from volgraph.translators import Afr
 
 SPLIT_BRAIN = """
@@ -24,13 +26,18 @@ SPLIT_BRAIN = """
 """
 
 
+def run_scene(scene, factory=None, *, store=Files, copies=2, seed=0, backend="asyncio"):
+    """Run one scene as `check_consistency` does, but return its `Story` even if it has a violation."""
+    return perform(read(scene, copies), factory, store, copies, seed, backend)
+
+
 def no_quorum(copies):
     return Afr("mirror", copies, quorum_type="none")
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_scene_report_shows_split_brain_timeline(backend):
-    story = play(SPLIT_BRAIN, no_quorum, backend=backend)
+    story = run_scene(SPLIT_BRAIN, no_quorum, backend=backend)
 
     happened = [line.split(maxsplit=1)[1] for line in str(story).splitlines()[2:]]
     assert story.wrong == "x cannot be read although all disks are back: EIO"
@@ -53,15 +60,15 @@ def test_scene_report_shows_split_brain_timeline(backend):
 
 
 def test_consistency_check_finds_and_shrinks_split_brain():
-    with pytest.raises(Broken) as caught:
-        hunt(no_quorum, scenes=1000)
+    with pytest.raises(CheckFailed) as caught:
+        check_consistency(no_quorum, examples=1000)
 
     assert len(caught.value.replay.split(";")) <= 5
-    assert "cannot be read although all disks are back" in caught.value.story
+    assert "cannot be read although all disks are back" in caught.value.report
 
 
 def test_three_replicas_avoid_split_brain_reproducibly():
-    stories = [str(play(SPLIT_BRAIN, lambda copies: Afr("mirror", copies), copies=3, seed=4)) for _ in range(2)]
+    stories = [str(run_scene(SPLIT_BRAIN, lambda copies: Afr("mirror", copies), copies=3, seed=4)) for _ in range(2)]
 
     assert stories[0] == stories[1]
     assert not stories[0].startswith("wrong")
@@ -84,7 +91,7 @@ def test_three_replicas_avoid_split_brain_reproducibly():
 )
 def test_scene_syntax_error_names_valid_alternatives(scene, message):
     with pytest.raises(ValueError) as caught:
-        play(f"0 one put x\n{scene}", no_quorum)
+        check_consistency(no_quorum, replay=f"0 one put x\n{scene}")
 
     assert message in str(caught.value)
 
@@ -98,13 +105,13 @@ def test_scene_syntax_error_names_valid_alternatives(scene, message):
     ],
 )
 def test_quorum_store_bug_shrinks_to_small_scene(without, lines):
-    with pytest.raises(Broken) as caught:
-        hunt(store=broken(without), copies=3, scenes=1000)
+    with pytest.raises(CheckFailed) as caught:
+        check_consistency(store=broken(without), copies=3, examples=1000)
 
     error = caught.value
     assert len(error.replay.split(";")) <= lines
-    assert str(play(error.replay, store=broken(without), copies=3)) == error.story
-    assert not play(error.replay, store=Quorum, copies=3).wrong
+    assert str(run_scene(error.replay, store=broken(without), copies=3)) == error.report
+    assert not run_scene(error.replay, store=Quorum, copies=3).wrong
 
 
 class AcknowledgesOneCopy(Quorum):
@@ -130,8 +137,8 @@ def test_fixed_scenes_detect_common_store_bugs(store, monkeypatch):
         "volgraph.testing.simulation.consistency.draw", lambda *_: pytest.fail("it needs a drawn scene")
     )
 
-    with pytest.raises(Broken, match=r"read (nothing|[xy]1) at .* although 'put [xy][123]' was acknowledged"):
-        hunt(store=store, copies=3)
+    with pytest.raises(CheckFailed, match=r"read (nothing|[xy]1) at .* although 'put [xy][123]' was acknowledged"):
+        check_consistency(store=store, copies=3)
 
 
 @pytest.mark.parametrize(
@@ -145,7 +152,7 @@ def test_fixed_scenes_detect_common_store_bugs(store, monkeypatch):
     ],
 )
 def test_single_disk_passes_edge_case_scenes(scene):
-    assert not play(scene, lambda disks: disks[0], copies=1).wrong
+    assert not run_scene(scene, lambda disks: disks[0], copies=1).wrong
 
 
 @pytest.mark.parametrize(
@@ -163,7 +170,7 @@ def test_power_loss_may_undo_only_unacknowledged_put_read_earlier(acknowledged, 
 
 
 def test_unsynced_directory_entry_is_lost_on_power_loss():
-    story = play("0 one put x; 0 a dies; 1 b power", store=broken("fsync of the name"), copies=3)
+    story = run_scene("0 one put x; 0 a dies; 1 b power", store=broken("fsync of the name"), copies=3)
 
     assert "last read nothing" in story.wrong
     assert "though 'put x1' was acknowledged at 0." in story.wrong
@@ -183,13 +190,13 @@ def test_mirror_loses_unsynced_entry_only_if_both_disks_lose_power():
         async def get(self, key):
             return await self.volume.read_bytes(key) if await self.volume.exists(key) else None
 
-    assert not play("0 one put x; 1 a power", no_quorum, store=Notes).wrong
-    assert "last read nothing" in play("0 one put x; 1 a power; 1 b power", no_quorum, store=Notes).wrong
+    assert not run_scene("0 one put x; 1 a power", no_quorum, store=Notes).wrong
+    assert "last read nothing" in run_scene("0 one put x; 1 a power; 1 b power", no_quorum, store=Notes).wrong
 
 
 @pytest.mark.parametrize("scenes", [8, soak(1000)])
 def test_correct_quorum_store_passes_and_reports_fault_counts(scenes):
-    stats = hunt(store=Quorum, copies=3, scenes=scenes)
+    stats = check_consistency(store=Quorum, copies=3, examples=scenes)
 
     assert str(stats).startswith(f"{scenes} scenes: ")
     assert stats.met["puts acknowledged"] >= scenes
@@ -199,7 +206,7 @@ def test_correct_quorum_store_passes_and_reports_fault_counts(scenes):
 @pytest.mark.soak
 @pytest.mark.parametrize("strict", [False, True])
 def test_mirror_of_three_passes_consistency_check(strict):
-    hunt(lambda copies: Afr("mirror", copies, strict_reads=strict), copies=3, scenes=1000)
+    check_consistency(lambda copies: Afr("mirror", copies, strict_reads=strict), copies=3, examples=1000)
 
 
 @given(scenes(copies=3, clients=3, keys=["x", "other"]))
@@ -212,31 +219,31 @@ def test_hypothesis_strategy_finds_failing_scene():
     """Shrinking is off: it takes minutes, and would test only Hypothesis."""
     store = broken("most of the disks")
     quick = settings(phases=[Phase.generate], max_examples=1000)
-    find(scenes(copies=3), lambda scene: bool(play(scene, store=store, copies=3).wrong), settings=quick)
+    find(scenes(copies=3), lambda scene: bool(run_scene(scene, store=store, copies=3).wrong), settings=quick)
 
 
 def test_command_line_replay_runs_only_that_scene(monkeypatch):
     monkeypatch.setattr(_options, "replay", "0 one put x")
 
-    assert hunt(no_quorum).scenes == 1
+    assert check_consistency(no_quorum).scenes == 1
 
 
 def test_command_line_example_limit_warns(monkeypatch):
     monkeypatch.setattr(_options, "examples", 2)
 
     with pytest.warns(UserWarning, match="limits this check to 2 of 200"):
-        assert hunt(store=Quorum, copies=3).scenes == 2
+        assert check_consistency(store=Quorum, copies=3).scenes == 2
 
 
 def test_consistency_check_rejects_invalid_arguments():
     with pytest.raises(ValueError, match="copies=0: choose 1 to 9 disks"):
-        play("", no_quorum, copies=0)
+        check_consistency(no_quorum, copies=0, replay="0 one put x")
     with pytest.raises(ValueError, match="copies=0: choose 1 to 9 disks"):
-        hunt(no_quorum, copies=0)
-    with pytest.raises(ValueError, match="scenes=0 would try nothing"):
-        hunt(no_quorum, scenes=0)
+        check_consistency(no_quorum, copies=0)
+    with pytest.raises(ValueError, match="examples=0 would try nothing"):
+        check_consistency(no_quorum, examples=0)
     with pytest.raises(ValueError, match="nothing to check"):
-        hunt(copies=3)
+        check_consistency(copies=3)
 
 
 class SingleDiskStore:
@@ -260,12 +267,12 @@ def test_unexpected_store_exception_is_reported_with_source_line():
             value = await super().get(key)
             return value and int(value[:3])
 
-    with pytest.raises(Broken) as caught:
-        hunt(store=Numbers, copies=1, clients=1)
+    with pytest.raises(CheckFailed) as caught:
+        check_consistency(store=Numbers, copies=1, clients=1)
 
     line = Numbers.get.__code__.co_firstlineno + 2
     assert caught.value.replay == "0 one put x"
-    assert caught.value.story.startswith(
+    assert caught.value.report.startswith(
         f"violation: get x of last raised ValueError: invalid literal for int() with base 10: b'x1\\x00'"
         f" (test_scenes.py:{line})\n"
     )
@@ -285,7 +292,7 @@ def test_oserror_in_task_group_counts_as_failed_operation():
         async def get(self, key):
             return await self.stores[0].get(key)
 
-    story = play("0 one put x; 1 b power; 2 one put x; 9 b back; 20 one put x", store=ConcurrentStore)
+    story = run_scene("0 one put x; 1 b power; 2 one put x; 9 b back; 20 one put x", store=ConcurrentStore)
 
     assert not story.wrong
     assert [str(each) for each in story.played.done[:3]] == ["put x1: ok", "put x2: ENOTCONN", "put x3: ok"]
@@ -337,11 +344,11 @@ def test_client_kill_during_concurrent_disk_writes_is_simulated(run_concurrently
 
     for milliseconds in range(100, 120, 2):
         scene = f"0 one put x; 0.1 one put x; {milliseconds / 1000} one dies; 3 a power"
-        story = play(scene, store=ConcurrentStore)
+        story = run_scene(scene, store=ConcurrentStore)
 
         assert not story.wrong
         assert story.played.done[1].error == "killed"
-        assert "last read nothing" in play(scene, store=SkipsDirectorySync).wrong
+        assert "last read nothing" in run_scene(scene, store=SkipsDirectorySync).wrong
 
 
 def test_timeout_counts_as_failed_operation():
@@ -350,7 +357,7 @@ def test_timeout_counts_as_failed_operation():
             async with asyncio.timeout(0.001):
                 await super().put(key, value)
 
-    assert str(play("0 one put x", store=TimesOut).played.done[0]) == "put x1: TimeoutError"
+    assert str(run_scene("0 one put x", store=TimesOut).played.done[0]) == "put x1: TimeoutError"
 
 
 def test_store_interface_mistakes_get_specific_hints():
@@ -361,14 +368,15 @@ def test_store_interface_mistakes_get_specific_hints():
         async def get(self, key):
             return "x1"
 
-    assert "put() must be async: write `async def put`" in play("0 one put x", store=SyncPut).wrong
+    assert "put() must be async: write `async def put`" in run_scene("0 one put x", store=SyncPut).wrong
     assert (
-        "get() must return the bytes that were put, or None, not 'x1'" in play("0 one put x", store=ReturnsText).wrong
+        "get() must return the bytes that were put, or None, not 'x1'"
+        in run_scene("0 one put x", store=ReturnsText).wrong
     )
     with pytest.raises(TypeError, match="as store=SingleDiskStore"):
-        hunt(SingleDiskStore)
+        check_consistency(SingleDiskStore)
     with pytest.raises(TypeError, match="the factory must return a translator, not None"):
-        hunt(lambda disks: None)
+        check_consistency(lambda disks: None)
 
 
 @pytest.mark.parametrize("scene", ["0 one loses a; 1 one put x", "0 one put x; 1 a full; 2 one put y"])
@@ -381,7 +389,7 @@ def test_store_that_retries_without_pause_raises_livelock(monkeypatch, scene):
 
     monkeypatch.setattr("volgraph.testing.simulation.consistency.STEPS_MAX", (200, 5000))
     with pytest.raises(SimLivelock, match="wait between attempts") as caught:
-        play(scene, store=RetriesWithoutPause, copies=1)
+        run_scene(scene, store=RetriesWithoutPause, copies=1)
 
     assert caught.value.__notes__ == [f"in the scene {scene!r}"]
 
@@ -396,14 +404,14 @@ def test_check_fails_when_store_acknowledges_no_put():
         async def get(self, key): ...
 
     with pytest.raises(ValueError, match=r"no put was acknowledged.* most failed with EACCES"):
-        hunt(store=Refuses, scenes=3)
+        check_consistency(store=Refuses, examples=3)
 
 
 def test_invalid_replay_traceback_hides_kit_frames(monkeypatch):
     monkeypatch.setattr(_options, "replay", "power 3 without 3")
 
     with pytest.raises(ValueError, match="start with the time") as caught:
-        hunt(store=SingleDiskStore)
+        check_consistency(store=SingleDiskStore)
 
     assert [entry.path for entry in caught.traceback.filter(caught)] == [Path(__file__)]
 
@@ -419,4 +427,4 @@ def test_scene_report_lists_directories_created_by_store():
             await self.disk.mkdir("logs")
             await super().put(key, value)
 
-    assert play("0 one put x", store=Nested, copies=1).played.disks == {"a": "logs/, x=x1"}
+    assert run_scene("0 one put x", store=Nested, copies=1).played.disks == {"a": "logs/, x=x1"}

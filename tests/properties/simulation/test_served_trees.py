@@ -10,8 +10,6 @@ from volgraph.testing import (
     History,
     Tree,
     afr,
-    assert_invariants,
-    assert_or_shrink,
     brick,
     draw_delays,
     draw_faults,
@@ -19,8 +17,9 @@ from volgraph.testing import (
     served,
     simulate,
 )
+from volgraph.testing.simulation.history import failure_report, violations
 from volgraph.testing.simulation.plan import DELAYS, OF_DISKS, Do, Go, Step
-from volgraph.testing.simulation.simulate import tree_code
+from volgraph.testing.simulation.simulate import shrunk_report, tree_code
 
 
 def tiered(depth: int, full: bool = True, name: str = "n") -> Tree:
@@ -51,7 +50,7 @@ def drawn(tree: Tree, seed: int, backend: str = "asyncio", steps: int = 20) -> H
 def durations(tree: Tree, *faults: Fault) -> list[float]:
     """Run `WRITES`, which must all succeed, and return the seconds that each one took."""
     history = simulate(tree, [WRITES], faults, seed=1)
-    assert_invariants(history)
+    assert not failure_report(history)
     events = history.events[: len(WRITES)]
     assert all(event.acked for event in events), str(history)
     return [event.returned - event.called for event in events]
@@ -110,7 +109,8 @@ def many_seeds(tree: Tree) -> range:
 )
 def test_invariants_hold_under_faults_and_delays(name: str, backend: str, seeds: Iterable[int], steps: int) -> None:
     for seed in seeds:
-        assert_or_shrink(drawn(TREES[name], seed, backend, steps))
+        history = drawn(TREES[name], seed, backend, steps)
+        assert not violations(history), shrunk_report(history)
 
 
 def test_equal_seeds_give_equal_traces() -> None:

@@ -8,9 +8,10 @@ from collections.abc import Callable
 import attrs
 import pytest
 
-from volgraph.testing import History, assert_invariants
+from volgraph.testing import History
 from volgraph.testing.runtime.loop import BACKENDS
 from volgraph.testing.simulation.cluster import OneMachine, draw_owners
+from volgraph.testing.simulation.history import failure_report
 from volgraph.testing.simulation.plan import afr, brick, draw_workload
 from volgraph.testing.simulation.simulate import simulate
 from volgraph.translators.cluster.afr.heal.daemon import HealDaemon
@@ -38,7 +39,7 @@ def random_history(seed: int, backend: str = "asyncio") -> History:
 def test_shared_volume_stays_consistent_across_owner_failures(seed: int, backend: str) -> None:
     history = random_history(seed, backend)
 
-    assert_invariants(history)
+    assert not failure_report(history)
     assert history.happened["kill"] > 3
 
 
@@ -50,6 +51,6 @@ def test_shared_volume_stays_consistent_across_many_seeds(
     outcomes: Counter[str] = Counter()
     for seed in range(first_seed, first_seed + 250):
         history = random_history(seed)
-        assert_invariants(history)
+        assert not failure_report(history)
         outcomes.update(event.error or "acked" for event in history.events)
     record_property("processes on one machine", f"250 histories: {dict(outcomes)}")

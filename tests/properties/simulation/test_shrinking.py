@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from tests.support.kit.stale_cache import Remembers
-from volgraph.testing import History, assert_or_shrink, simulate
+from volgraph.testing import CheckFailed, History, check_simulation, simulate
 from volgraph.testing.simulation.cluster import Cluster
 from volgraph.testing.simulation.plan import Do, Fault, Go, Step, afr, brick, draw_faults, draw_workload, node, unify
 from volgraph.testing.simulation.simulate import broken, code, shrink
@@ -48,12 +48,17 @@ def test_shrink_accepts_custom_predicate() -> None:
 
 
 def test_failure_report_has_shrunk_plan_and_replay_code() -> None:
-    assert_or_shrink(simulate(MIRROR, [[CREATE]], [], seed=9))
+    check_simulation(MIRROR, workload=[[CREATE]], faults=[], replay="9")
 
-    with pytest.raises(AssertionError) as caught:
-        assert_or_shrink(simulate(MIRROR, [[CREATE, WRITE], [WRITE]], SIDES, seed=9))
+    with pytest.raises(CheckFailed) as caught:
+        check_simulation(MIRROR, workload=[[CREATE, WRITE], [WRITE]], faults=SIDES, replay="9")
 
-    for part in ("I07", "seed 9 on asyncio", "at 5.000 s partition client-0 and b", "Fault(5.0, Go.PARTITION, 'b')"):
+    for part in (
+        "heal-converges",
+        "seed 9 on asyncio",
+        "at 5.000 s partition client-0 and b",
+        "Fault(5.0, Go.PARTITION, 'b')",
+    ):
         assert part in str(caught.value)
 
 

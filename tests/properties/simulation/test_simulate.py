@@ -15,9 +15,8 @@ from hypothesis import strategies as st
 
 from tests.support.cases import soak, soak_except
 from tests.support.simulation.clusters import TREES, drawn
-from volgraph.testing import assert_invariants, assert_or_shrink
 from volgraph.testing.runtime.loop import BACKENDS
-from volgraph.testing.simulation.history import KILLED, History, registers
+from volgraph.testing.simulation.history import KILLED, History, failure_report, registers, violations
 from volgraph.testing.simulation.linearizability import SEARCH_MAX, search, zones
 from volgraph.testing.simulation.plan import (
     CRASHES,
@@ -32,7 +31,7 @@ from volgraph.testing.simulation.plan import (
     draw_faults,
     draw_workload,
 )
-from volgraph.testing.simulation.simulate import simulate
+from volgraph.testing.simulation.simulate import shrunk_report, simulate
 from volgraph.testing.simulation.strategies import faults, trees, workloads
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.heal.daemon import HealDaemon
@@ -77,7 +76,7 @@ both_backends = pytest.mark.parametrize("backend", BACKENDS)
 def test_clusters_keep_invariants_without_faults(name: str, backend: str) -> None:
     history = drawn(TREES[name], 1, backend, count=0)
 
-    assert_invariants(history)
+    assert not failure_report(history)
     assert not [event for event in history.events if event.error in ("ENOTCONN", "EIO")]
 
 
@@ -93,7 +92,7 @@ def test_clusters_keep_invariants_under_faults(name: str, backend: str, seeds: I
     compared = 0
     for seed in seeds:
         history = drawn(SOAK_TREES[name], seed, backend, count)
-        assert_or_shrink(history)
+        assert not violations(history), shrunk_report(history)
         compared += cross_check(history)
 
     assert compared > 5
@@ -128,7 +127,7 @@ def test_planned_faults_produce_client_visible_errors(record_property: Callable[
     happened: Counter[str] = Counter()
     for seed in (*range(1, 12), 34):
         history = drawn(TREES["mirror of two"], seed, count=10)
-        assert_invariants(history)
+        assert not failure_report(history)
         happened.update(event.error or "acked" for event in history.events)
         happened.update(f"{what} in effect" for what, number in history.happened.items() for _ in range(number))
     record_property(
@@ -160,7 +159,7 @@ def test_fsynced_data_survives_power_loss_on_all_bricks(keep: Keep, name: str) -
         plan += [Fault(5.0, Go.RESTART, brick) for brick in bricks]
         history = simulate(tree, [steps], plan, seed)
 
-        assert_invariants(history)
+        assert not failure_report(history)
         values = {event.value for event in history.events if event.do is Do.WRITE and event.name == b"x"}
         read = [event for event in history.events if event.do is Do.READ and event.name == b"x" and event.block < 2]
         assert len(read) == 4
@@ -174,7 +173,7 @@ def test_killed_client_leaks_no_lock_and_resumes(backend: str) -> None:
         plan = [Fault(round(0.11 + 0.037 * seed, 3), Go.CLIENT_KILL, "a", client=0, seconds=1.0)]
         history = simulate(TREES["mirror of three"], [steps, steps[1:]], plan, seed, backend)
 
-        assert_invariants(history)
+        assert not failure_report(history)
         assert history.happened[Go.CLIENT_KILL.value] == 1
         ours = [event for event in history.events if event.client == "client-0"]
         assert [event.error for event in ours if event.error] in ([], [KILLED])
@@ -192,7 +191,7 @@ def test_clock_skew_creates_no_conflict_copy(tree: str) -> None:
 
     history = simulate(TREES[tree], [steps], plan, seed=1)
 
-    assert_invariants(history)
+    assert not failure_report(history)
     assert {path for image in history.images.values() for path in image} == {"/", "/x"}
 
 
@@ -202,7 +201,7 @@ def test_mirror_stays_available_when_one_brick_is_lost(what: Go) -> None:
     steps = [Step(0.0, Do.CREATE, b"x"), *(Step(1.0, Do.WRITE, b"x", n % 3) for n in range(30))]
     history = simulate(TREES["mirror of three"], [steps], [Fault(5.5, what, "b")], seed=3)
 
-    assert_invariants(history)
+    assert not failure_report(history)
     assert all(event.acked for event in history.events if event.do is Do.WRITE)
     slow = [event for event in history.events if event.returned - event.called > 1.0]
     assert len(slow) <= 1
@@ -214,7 +213,7 @@ def test_silent_brick_delays_one_operation_by_straggler_timeout(what: Go) -> Non
     steps = [Step(0.0, Do.CREATE, b"x"), *(Step(1.0, Do.WRITE, b"x", n % 3) for n in range(30))]
     history = simulate(TREES["mirror of three without patience"], [steps], [Fault(5.5, what, "b")], seed=3)
 
-    assert_invariants(history)
+    assert not failure_report(history)
     assert all(event.acked for event in history.events if event.do is Do.WRITE)
     (slow,) = [event for event in history.events if event.returned - event.called > 1.0]
     assert slow.returned - slow.called < 2.5
@@ -224,7 +223,7 @@ def test_killed_brick_is_healed_after_restart() -> None:
     steps = [Step(0.0, Do.CREATE, b"x"), *(Step(1.0, Do.WRITE, b"x", n % 3) for n in range(9))]
     plan = [Fault(2.5, Go.KILL, "b"), Fault(6.5, Go.RESTART, "b")]
 
-    assert_invariants(simulate(TREES["mirror of three"], [steps], plan, seed=5))
+    assert not failure_report(simulate(TREES["mirror of three"], [steps], plan, seed=5))
 
 
 def test_rename_and_healer_do_not_deadlock() -> None:
@@ -233,7 +232,7 @@ def test_rename_and_healer_do_not_deadlock() -> None:
     renames = [Step(0.0, Do.RENAME, old, 0, new) for old, new in ((b"x", b"z"), (b"z", b"x")) * 2]
 
     for seed in range(8):
-        assert_invariants(simulate(TREES["mirror of three"], [creates, creates[:1] + renames], seed=seed))
+        assert not failure_report(simulate(TREES["mirror of three"], [creates, creates[:1] + renames], seed=seed))
 
 
 @both_backends
@@ -253,6 +252,8 @@ def test_different_seeds_give_different_traces() -> None:
 REPLAY = """
 import sys
 from tests.support.simulation.clusters import TREES
+from volgraph.testing.simulation.history import failure_report, violations
+from volgraph.testing.simulation.simulate import shrunk_report
 from volgraph.testing import draw_faults, draw_workload, simulate
 tree, backend = TREES[sys.argv[1]], sys.argv[2]
 faults = draw_faults(2, tree, count=6, seconds=6.0)
@@ -290,11 +291,15 @@ def test_violation_report_includes_seed_tree_and_faults() -> None:
     workload = [[Step(0.0, Do.CREATE, b"x"), Step(100.0, Do.WRITE, b"x")], [Step(100.0, Do.WRITE, b"x")]]
     plan = [Fault(5.0, Go.PARTITION, "b", 0), Fault(5.0, Go.PARTITION, "a", 1)]
 
-    with pytest.raises(AssertionError) as caught:
-        assert_invariants(simulate(tree, workload, plan, seed=9))
+    report = failure_report(simulate(tree, workload, plan, seed=9))
 
-    for part in ("I07", "seed 9 on asyncio: afr mirror(a, b)", "trace ", "at 5.000 s partition client-0 and b"):
-        assert part in str(caught.value)
+    for part in (
+        "heal-converges",
+        "seed 9 on asyncio: afr mirror(a, b)",
+        "trace ",
+        "at 5.000 s partition client-0 and b",
+    ):
+        assert part in report
 
 
 @both_backends
@@ -326,7 +331,7 @@ def test_translator_exception_propagates_with_seed_and_tree_notes(
     ],
 )
 def test_regression_seeds_violate_no_invariant(tree: str, seed: int, count: int) -> None:
-    assert_invariants(drawn(TREES[tree], seed, count=count))
+    assert not failure_report(drawn(TREES[tree], seed, count=count))
 
 
 @pytest.mark.usefixtures("no_generation_updates")
@@ -338,11 +343,10 @@ def test_split_brain_from_power_loss_is_reported_and_tolerated(
     monkeypatch.setattr(HealDaemon, "wake_later", lambda self: None)
     history = drawn(TREES[tree], seed, count=count)
 
-    assert_invariants(history)
+    assert not failure_report(history)
     assert history.split["mirror"]
-    with pytest.raises(AssertionError, match="in split-brain"):
-        faults = [fault for fault in history.faults if not fault.loses_power]
-        assert_invariants(attrs.evolve(history, faults=faults, losses=None))
+    faults = [fault for fault in history.faults if not fault.loses_power]
+    assert "in split-brain" in failure_report(attrs.evolve(history, faults=faults, losses=None))
 
 
 @settings(max_examples=20)
@@ -350,7 +354,7 @@ def test_split_brain_from_power_loss_is_reported_and_tolerated(
 def test_generated_clusters_keep_invariants_under_generated_faults(data: st.DataObject, seed: int) -> None:
     tree = data.draw(trees())
 
-    assert_invariants(simulate(tree, data.draw(workloads()), data.draw(faults(tree)), seed))
+    assert not failure_report(simulate(tree, data.draw(workloads()), data.draw(faults(tree)), seed))
 
 
 @given(trees(depth=3))

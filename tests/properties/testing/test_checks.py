@@ -81,16 +81,6 @@ def test_every_check_rejects_invalid_arguments(name):
         check(*arguments, replay="nonsense")
 
 
-def test_sweep_accepts_factory_and_reports_ids():
-    reports = [testing.sweep(**{name: over_mirror}, faults_max=0) for name in ("factory", "replicate")]
-
-    assert reports[0].broken == reports[1].broken
-    assert "I02" in reports[0].broken
-    assert "I02 means" in str(reports[0])
-    with pytest.raises(TypeError, match="either factory or replicate"):
-        testing.sweep()
-
-
 # --- selecting contracts ----------------------------------------------------------------------------------------------
 
 
@@ -175,8 +165,10 @@ def test_leg_that_breaks_replica_requirement_fails_its_contract(leg, contract, m
 
 
 def test_conformance_check_rejects_journal_losing_leg_inside_mirror():
-    with pytest.raises(AssertionError, match="every_leg_of_a_mirror_keeps_the_journal"):
-        testing.check(lambda child: Afr("mirror", [Memory("a"), Forgetful("leg", [child])]), only=journal.contracts)
+    with pytest.raises(CheckFailed, match="every_leg_of_a_mirror_keeps_the_journal"):
+        testing.check_conformance(
+            lambda child: Afr("mirror", [Memory("a"), Forgetful("leg", [child])]), only=journal.contracts
+        )
 
 
 def test_declared_journal_loss_skips_journal_contracts():

@@ -24,7 +24,7 @@ from volgraph.testing.sweeps.injection import (
 )
 from volgraph.testing.sweeps.invariants import INVARIANTS, Majority
 from volgraph.testing.sweeps.operations import WRITEV
-from volgraph.testing.sweeps.sweep import EVERYWHERE, Drawn, Every, Given, SweepReport, sweep
+from volgraph.testing.sweeps.sweep import EVERYWHERE, Drawn, Every, Given, SweepReport, sweep, sweep_heal
 from volgraph.translators import Afr
 
 NO_HEAL = [name for name in INVARIANTS if name != "heal-converges"]
@@ -141,7 +141,7 @@ class OtherCipher(Cipher):
     key = 2
 
 
-@pytest.mark.parametrize(("search", "faults"), [(sweep, 1), (testing.sweep_heal, 0)])
+@pytest.mark.parametrize(("search", "faults"), [(sweep, 1), (sweep_heal, 0)])
 def test_sweep_accepts_cipher_above_mirror(search, faults: int) -> None:
     report = search(lambda copies: Cipher("cipher", [Afr("mirror", copies)]), faults_max=faults)
 
@@ -240,6 +240,6 @@ def test_sweep_hints_at_consistency_check_when_loop_is_needed():
                 return await super().relay(fop, *args)
 
     with pytest.raises(RuntimeError) as caught:
-        testing.sweep(lambda disks: Waits("waits", disks), copies=1)
+        testing.check_faults(lambda disks: Waits("waits", disks), copies=1)
 
     assert "asyncio or anyio with check_consistency" in caught.value.__notes__[0]
