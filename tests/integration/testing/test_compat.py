@@ -1,5 +1,6 @@
 """The kit's retired names keep their released arguments, results and exceptions. Other tests use the current names."""
 
+import errno
 import pickle
 import subprocess
 import sys
@@ -8,11 +9,13 @@ import tempfile
 import pytest
 
 from tests.support.kit.pytest_process import run_pytest
+from tests.support.simulation.toy_replicator import Toy
 from volgraph import Translator, testing
 from volgraph.testing import compat
 from volgraph.testing.conformance import contracts
 from volgraph.testing.simulation.plan import Do, Fault, Go, Step
-from volgraph.testing.sweeps.invariants import INVARIANTS, MEANINGS
+from volgraph.testing.sweeps.invariants import INVARIANTS, MEANINGS, Majority
+from volgraph.testing.sweeps.operations import WRITEV
 from volgraph.translators import Afr, Memory
 
 ALIASES = {"Fated": "FaultInjector", "Hunted": "ConsistencyStats", "Survived": "CrashStats"}
@@ -113,6 +116,29 @@ def test_like_a_directory_without_hypothesis_has_install_hint():
     assert "needs hypothesis: pip install 'volgraph[test]'" in result.stderr
 
 
+class CorruptsCarriageReturns(Translator):
+    async def readv(self, *args):
+        reply = await self.child.readv(*args)
+        return reply.with_data(bytes(reply.data).replace(b"\r", b"\n"))
+
+
+SEARCH_OPTIONS = {
+    "check": {"only": [each for each in contracts() if each.name.startswith("large_contents")]},
+    "like_a_directory": {"steps": 480, "seed": 0},
+}
+
+
+@pytest.mark.parametrize("name", SEARCH_OPTIONS)
+def test_retired_check_accepts_upper_casing_but_no_other_corruption(name):
+    check, options = getattr(testing, name), SEARCH_OPTIONS[name]
+
+    check(upper_casing, **options)
+    with pytest.raises(AssertionError) as caught:
+        check(lambda child: CorruptsCarriageReturns("corrupting", [child]), **options)
+
+    assert max(map(len, str(caught.value).splitlines())) < 300
+
+
 def test_hunt_runs_given_number_of_scenes():
     assert testing.hunt(mirror, scenes=2).scenes == 2
     with pytest.raises(ValueError, match="scenes=0 would try nothing"):
@@ -179,6 +205,23 @@ def test_sweep_selects_invariants_by_id_and_replays_given_schedule(name):
     report = getattr(testing, name)(corrupting_mirror, invariants=["I02"], given=[])
 
     assert {(each.invariant, each.replay) for each in report.violations} == {("I02", f"{name}(..., given=[])")}
+
+
+def test_sweep_violation_replays_from_printed_call():
+    def toy(children):
+        return Toy("toy", children, fault="F10")
+
+    options = {"quorum": Majority(2), "invariants": ["I05"]}
+    found = testing.sweep(toy, WRITEV, 2, faults_max=1, **options).violations
+
+    assert found
+    for each in found[:3]:
+        call = each.replay.replace("...", "toy, WRITEV, 2, **options")
+        names = {name: getattr(testing, name) for name in ("sweep", "OK", "REQUEST_LOST", "REPLY_LOST", "failing")}
+        replayed = eval(call, {**names, "errno": errno, "toy": toy, "WRITEV": WRITEV, "options": options})
+        assert replayed.schedules == 1
+        assert each in replayed.violations
+        assert each.invariant == "I05"
 
 
 def simulate_two_writers(partitioned):

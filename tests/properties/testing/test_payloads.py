@@ -36,10 +36,6 @@ ENTRY_POINTS = {
     "faults": lambda layer: testing.check_faults(in_mirror(layer), faults_max=0),
     "consistency": lambda layer: testing.check_consistency(in_mirror(layer), replay="0 one put x"),
 }
-RELEASED = {
-    "check": lambda layer: testing.check(over_brick(layer), only=LARGE),
-    "like_a_directory": lambda layer: testing.like_a_directory(over_brick(layer), steps=480, seed=0),
-}
 
 
 @pytest.mark.parametrize("run", ENTRY_POINTS.values(), ids=ENTRY_POINTS)
@@ -47,14 +43,6 @@ def test_checks_report_corruption_of_one_byte_value_briefly(run: Callable) -> No
     with pytest.raises(testing.CheckFailed) as caught:
         run(translating(bytes.maketrans(b"q", b"Q")))
     assert max(map(len, caught.value.report.splitlines())) < 300
-
-
-@pytest.mark.parametrize("run", RELEASED.values(), ids=RELEASED)
-def test_released_checks_accept_upper_casing_but_no_other_corruption(run: Callable) -> None:
-    run(translating(bytes(range(256)).upper()))
-    with pytest.raises(AssertionError) as caught:
-        run(translating(bytes.maketrans(b"\r", b"\n")))
-    assert max(map(len, str(caught.value).splitlines())) < 300
 
 
 def test_payload_contains_every_byte_value() -> None:

@@ -95,20 +95,6 @@ def test_violation_replays_from_its_fates() -> None:
     assert again.violations == [found]
 
 
-def test_violation_replays_from_printed_call() -> None:
-    how = {"quorum": Majority(2), "invariants": ["I05"]}
-    found = testing.sweep(toy("F10"), WRITEV, 2, faults_max=1, **how).violations
-
-    assert found
-    for each in found[:3]:
-        call = each.replay.replace("...", "toy, WRITEV, 2, **how")
-        names = {name: getattr(testing, name) for name in ("sweep", "OK", "REQUEST_LOST", "REPLY_LOST", "failing")}
-        replayed = eval(call, {**names, "errno": errno, "toy": toy("F10"), "WRITEV": WRITEV, "how": how})
-        assert replayed.schedules == 1
-        assert each in replayed.violations
-        assert each.invariant == "I05"
-
-
 def test_fate_repr_evaluates_to_same_fate() -> None:
     fates = [OK, LATE, REPLY_LATE, REQUEST_LOST, REPLY_LOST, failing(errno.ENOSPC), failing_late(errno.EIO), short(3)]
     names = {name: getattr(injection, name) for name in dir(injection)}
