@@ -564,7 +564,7 @@ class PeriodicProgress:
         self._now = now
         self._printed_at = now()
 
-    def say(self, text: str) -> None:
+    def set_text(self, text: str) -> None:
         if self._now() - self._printed_at >= LINE_SECONDS:
             self._printed_at = self._now()
             print(printable(f"volgraph: {self._title}: {text}"), file=sys.stderr, flush=True)
@@ -577,7 +577,7 @@ def at_work(title: str) -> Iterator[Callable[[str], None]]:
     Yield a function that sets the text. Without a terminal, it prints the text once a minute.
     """
     if not watched():
-        yield PeriodicProgress(title, time.monotonic).say
+        yield PeriodicProgress(title, time.monotonic).set_text
         return
     from rich.console import Console
     from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
@@ -611,12 +611,12 @@ def polling(graph: Graph, show: Callable[[], Awaitable[None]]) -> Iterator[None]
 @contextmanager
 def operations_shown(volume: Volume, title: str) -> Iterator[None]:
     """Show the number of fops of a job that has no other measure. A quick job shows nothing."""
-    say: Callable[[str], None] | None = None
+    set_text: Callable[[str], None] | None = None
 
     async def show() -> None:
-        nonlocal say
-        say = say or display.enter_context(at_work(title))
-        say(f"{volume._caller.operations:,} operations")
+        nonlocal set_text
+        set_text = set_text or display.enter_context(at_work(title))
+        set_text(f"{volume._caller.operations:,} operations")
 
     with ExitStack() as display, polling(volume.graph, show):
         yield
@@ -640,13 +640,13 @@ class DirectoryCounts:
 
     def lines(self) -> Iterator[str]:
         counts = self._counts
-        while len(counts) > DIRECTORIES_SHOWN and (deepest := max(folder.count("/") for folder, _ in counts)) > 1:
+        while len(counts) > DIRECTORIES_SHOWN and (deepest := max(directory.count("/") for directory, _ in counts)) > 1:
             above = Counter[tuple[str, str]]()
-            for (folder, about), count in counts.items():
-                above[os.path.dirname(folder) if folder.count("/") == deepest else folder, about] += count
+            for (directory, about), count in counts.items():
+                above[os.path.dirname(directory) if directory.count("/") == deepest else directory, about] += count
             counts = above
-        for (folder, about), count in sorted(counts.items()):
-            yield printable(f"{self._title:11}  {count:,} more in {folder}{about}")
+        for (directory, about), count in sorted(counts.items()):
+            yield printable(f"{self._title:11}  {count:,} more in {directory}{about}")
 
 
 # --- hints for a missing path -----------------------------------------------------------------------------------------

@@ -507,8 +507,8 @@ def progress_shown(volume: Volume, title: str) -> Iterator[ProgressLine]:
         tree = await volume.admin.current()
         line.progressed(progress_of(tree), scanned_in(tree))
 
-    with at_work(title) as say, polling(volume.graph, show):
-        line = ProgressLine(say, time.monotonic)
+    with at_work(title) as set_text, polling(volume.graph, show):
+        line = ProgressLine(set_text, time.monotonic)
         yield line
 
 
@@ -518,9 +518,9 @@ def _scan_shown(graph: Graph, title: str) -> Iterator[None]:
 
     async def show() -> None:
         if scanned := scanned_in(await admin_of(graph).current()):
-            say(f"{scanned:,} scanned")
+            set_text(f"{scanned:,} scanned")
 
-    with at_work(title) as say, polling(graph, show):
+    with at_work(title) as set_text, polling(graph, show):
         yield
 
 

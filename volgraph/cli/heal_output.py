@@ -348,10 +348,10 @@ class Speed:
 
 
 class ProgressLine:
-    """The progress display of one heal. `say` replaces the displayed text."""
+    """The progress display of one heal. `set_text` replaces the displayed text."""
 
-    def __init__(self, say: Callable[[str], None], now: Callable[[], float]) -> None:
-        self._say = say
+    def __init__(self, set_text: Callable[[str], None], now: Callable[[], float]) -> None:
+        self._set_text = set_text
         self._speed = Speed(now)
         self._healed = 0
         self._progress = ""
@@ -369,7 +369,7 @@ class ProgressLine:
             self._show()
 
     def _show(self) -> None:
-        self._say(f"{self._healed:,} healed{self._progress}")
+        self._set_text(f"{self._healed:,} healed{self._progress}")
 
 
 def progress_line(progress: HealProgress, speed: float) -> str:

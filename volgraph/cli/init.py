@@ -424,14 +424,14 @@ def _walk(
 ) -> Iterator[os.DirEntry[str]]:
     """Yield the entries below a directory, and show their count. A brick's state directory is not entered."""
     todo, count = [top], 0
-    with at_work(f"{verb} {top}") as say:
+    with at_work(f"{verb} {top}") as set_text:
         while todo:
             try:
                 with os.scandir(todo.pop()) as entries:
                     for entry in entries:
                         count += 1
                         if count % ENTRIES_PER_UPDATE == 0:
-                            say(f"{count:,} entries")
+                            set_text(f"{count:,} entries")
                         yield entry
                         if entry.is_dir(follow_symlinks=False) and entry.name != STATE_DIRECTORY:
                             todo.append(entry.path)
@@ -465,10 +465,10 @@ def _bytes_by_holders(
 def _check_permissions(filled: Sequence[str]) -> None:
     """Raise EPERM if merging the directories would widen access. Once a spec exists, any use of it merges them."""
     todo = [("/", filled)] if len(filled) > 1 else []
-    with at_work("comparing permissions") as say:
+    with at_work("comparing permissions") as set_text:
         while todo:
             path, tops = todo.pop()
-            say(path)
+            set_text(path)
             found = {top: Access.from_iatt(Iatt(NULL_GFID, os.stat(top + path)), _acls_of(top + path)) for top in tops}
             require_mergeable(path, found)
             holders = defaultdict[str, list[str]](list)
@@ -728,8 +728,8 @@ async def _prepare_replicas(
             space = await nodes[name].statfs(Call(), ROOT_LOC)
             if space.blocks and needed > space.bfree * space.frsize:
                 raise _no_space(name, needed, space.bfree * space.frsize)
-        with at_work(f"{args.spec}: comparing permissions") as say:
-            await prepare_merge([nodes[name] for name in filled], Call(pid=-1), progress=say)
+        with at_work(f"{args.spec}: comparing permissions") as set_text:
+            await prepare_merge([nodes[name] for name in filled], Call(pid=-1), progress=set_text)
         modes = {name: (await node.stat(Call(), ROOT_LOC)).iatt.mode for name, node in nodes.items()}
         for name in empty:
             mode = restricted_mode(modes[name], [modes[each] for each in filled or names])

@@ -271,11 +271,11 @@ class Import:
 
     def _missing(self, name: str, cluster: str) -> str:
         """Add a recorded child that no brick matches. A member without labels may be its server or its new disk."""
-        stand_in = min(self.others, key=lambda each: each.name != name, default=None)
-        if stand_in is not None:
-            self.others.remove(stand_in)
-        name = self._leaf(stand_in or Member(f"{PLACEHOLDER}/{name}"), name or "missing")
-        if stand_in is None or not stand_in.host:
+        substitute = min(self.others, key=lambda each: each.name != name, default=None)
+        if substitute is not None:
+            self.others.remove(substitute)
+        name = self._leaf(substitute or Member(f"{PLACEHOLDER}/{name}"), name or "missing")
+        if substitute is None or not substitute.host:
             self.missing.append(name)
             lost = f"only if {name} is lost for good, create an empty directory and name it in the saved spec; then"
             self.gaps[f"member {name} of {cluster} is missing"] = [Remedy(lost, ("volgraph", "accept", SPEC, name))]

@@ -155,8 +155,8 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
                     if args.background:
                         await anyio.sleep(STAYS_SECONDS)
                     waits = sys.stdout.isatty() and not args.background
-                    how_to_go_on = " (press Ctrl-C to unmount, or use --background)" if waits else ""
-                    print(f"{args.spec} is mounted at {args.directory}{how_to_go_on}", flush=True)
+                    advice = " (press Ctrl-C to unmount, or use --background)" if waits else ""
+                    print(f"{args.spec} is mounted at {args.directory}{advice}", flush=True)
                     ready()
                     ends.start_soon(_cancel_after, mount.unmounted, ends.cancel_scope)
                     async for _ in signals:

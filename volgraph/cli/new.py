@@ -167,17 +167,17 @@ def new(args: argparse.Namespace) -> None:
         raise UsageError(f"invalid name: {name}", "use lower-case letters, digits and single hyphens, as in my-cipher")
     if args.program and name in sys.stdlib_module_names:
         raise UsageError(f"Python has a module named {name}", "choose another name")
-    folder = Path(name if args.program else f"volgraph-{name}")
+    directory = Path(name if args.program else f"volgraph-{name}")
     try:
-        folder.mkdir()
+        directory.mkdir()
     except FileExistsError as error:
-        raise OSError(errno.EEXIST, os.strerror(errno.EEXIST), str(folder)) from error
+        raise OSError(errno.EEXIST, os.strerror(errno.EEXIST), str(directory)) from error
     for path, text in (new_program.files_of(name) if args.program else files_of(name)).items():
-        (folder / path).write_text(text)
+        (directory / path).write_text(text)
     what = "a program that saves a file" if args.program else f"a translator of the type {type_of(name)}"
     if not args.program and type_of(name) != f"features/{name}":
         what += f", as features/{name} is a type of GlusterFS"
-    print(f"{folder} has {what}. Next: read {folder}/README.md")
+    print(f"{directory} has {what}. Next: read {directory}/README.md")
 
 
 def type_of(name: str) -> str:

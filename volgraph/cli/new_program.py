@@ -32,8 +32,8 @@ from pathlib import Path
 class Notes:
     """A list of strings. Replace this with your program's data."""
 
-    def __init__(self, folder: Path) -> None:
-        self.path = folder / "notes.json"
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / "notes.json"
 
     def read(self) -> list[str]:
         return json.loads(self.path.read_text()) if self.path.exists() else []
@@ -51,11 +51,11 @@ def save(path: Path, text: str) -> None:
         file.flush()
         os.fsync(file.fileno())
     os.replace(new, path)
-    folder = os.open(path.parent, os.O_RDONLY)
+    directory = os.open(path.parent, os.O_RDONLY)
     try:
-        os.fsync(folder)  # without this the new name may be lost
+        os.fsync(directory)  # without this the new name may be lost
     finally:
-        os.close(folder)
+        os.close(directory)
 '''
 
 TEST = '''\
@@ -69,17 +69,17 @@ from volgraph.testing import check_crash_safety
 from {module} import Notes
 
 
-def work(folder: Path) -> Iterator[str]:
+def work(directory: Path) -> Iterator[str]:
     """The workload, whose system calls are recorded."""
-    notes = Notes(folder)
+    notes = Notes(directory)
     for note in ("one", "two", "three"):
         notes.add(note)
         yield note  # promised from here on
 
 
-def check(folder: Path, promised: list[str]) -> None:
+def check(directory: Path, promised: list[str]) -> None:
     """Check the files as a restart after a crash would find them."""
-    notes = Notes(folder)
+    notes = Notes(directory)
     assert notes.read()[: len(promised)] == promised
     notes.add("more")
     assert notes.read()[-1] == "more"

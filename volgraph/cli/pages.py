@@ -202,10 +202,10 @@ def _file(cls: type[Translator]) -> str:
     return f"{home_of(cls).replace('/', '-')}.md"
 
 
-def main(folder: str) -> None:
-    Path(folder).mkdir(parents=True, exist_ok=True)
+def main(directory: str) -> None:
+    Path(directory).mkdir(parents=True, exist_ok=True)
     for name, text in pages().items():
-        (Path(folder) / name).write_text(text)
+        (Path(directory) / name).write_text(text)
 
 
 if __name__ == "__main__":

@@ -115,10 +115,10 @@ async def _list(args: argparse.Namespace, name: str, path: str, spec: SpecWords)
 async def _transfer(args: argparse.Namespace, name: str, path: str, spec: SpecWords) -> int:
     title = f"{name}:{path}: {'checking' if args.check else 'restoring'}"
     async with opened(args, name) as volume:
-        with at_work(title) as say:
+        with at_work(title) as set_text:
 
             def progress(step: RestoreReport) -> None:
-                say(f"{step.restored + step.checked:,} done, {human(step.bytes)}")
+                set_text(f"{step.restored + step.checked:,} done, {human(step.bytes)}")
 
             if args.check:
                 report = await volume.check_offsite(path, source=args.source, progress=progress)

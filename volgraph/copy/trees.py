@@ -81,7 +81,7 @@ def max_file_space(node: NodeStatus, holder: str = "") -> float:
     return rooms[: (len(node.children) + 1) // 2][-1] if node.is_mirror else sum(rooms)
 
 
-def no_room(name: str, lacking: float) -> OSError:
+def no_space_error(name: str, lacking: float) -> OSError:
     """Return the error for a copy that is refused for lack of space."""
     advice = f"the existing file is unchanged: free {human(math.ceil(lacking))} and copy again"
     return OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} ({advice})", name)
@@ -423,7 +423,7 @@ def require_free_space(path: str, follow: bool, needs: int) -> None:
     except OSError:  # unknown, so try the copy
         return
     if lacking > 0:
-        raise no_room(path, lacking)
+        raise no_space_error(path, lacking)
 
 
 def _chown(where: str | int, st: os.stat_result, follow: bool = True) -> bool:
@@ -624,7 +624,7 @@ class VolumeTree:
     async def require_free_space(self, path: str, follow: bool, needs: int) -> None:
         """Raise ENOSPC if `needs` bytes are known not to fit in place of the existing file."""
         if (lacking := await self._space_shortfall(path, follow, needs)) > 0:
-            raise no_room(self.named(path), lacking) from None
+            raise no_space_error(self.named(path), lacking) from None
 
     async def _space_shortfall(self, path: str, follow: bool, needs: int) -> float:
         """Return how many bytes are known to be lacking to replace this file; zero or less if none."""

@@ -346,7 +346,7 @@ def _escaped(text: str) -> str:
 Measurements: TypeAlias = tuple[dict[str, Backlog], dict[str, Probe]]
 """The heal backlog and the probe results, by node name."""
 
-FOLDER = Path(__file__).parent / "browser"
+STATIC_DIR = Path(__file__).parent / "browser"
 FILES = {
     "/": ("index.html", "text/html; charset=utf-8"),
     "/page.css": ("page.css", "text/css; charset=utf-8"),
@@ -483,4 +483,4 @@ class HealthPage(logging.Handler):
 
 
 async def _file(name: str, kind: str) -> Page:
-    return Page(kind, (FOLDER / name).read_bytes())
+    return Page(kind, (STATIC_DIR / name).read_bytes())

@@ -84,10 +84,10 @@ HIDDEN = re.compile(r"/\.[^/]+\.[0-9a-f]{12}(?:\.removed)?(?:/|\Z)")
 
 
 def hidden_sibling(path: str, ending: str = "") -> str:
-    folder, name = os.path.split(path)
+    directory, name = os.path.split(path)
     # A character takes up to 4 of the 255 bytes. Keep the suffix, since a unify may choose the disk by it.
     short = name if len(name) <= 50 else name[:38] + name[-12:]
-    return os.path.join(folder, f".{short}.{os.urandom(6).hex()}{ending}")
+    return os.path.join(directory, f".{short}.{os.urandom(6).hex()}{ending}")
 
 
 class PendingWrite:

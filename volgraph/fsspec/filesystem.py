@@ -311,9 +311,9 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
     @on_volume_loop
     async def _info(self, path: str, **kwargs: Any) -> Info:
         path = self._strip_protocol(path)
-        return await self._told(path, await self._vol.lstat(self._seen(path)))
+        return await self._info_from_stat(path, await self._vol.lstat(self._seen(path)))
 
-    async def _told(self, path: str, found: os.stat_result) -> Info:
+    async def _info_from_stat(self, path: str, found: os.stat_result) -> Info:
         """Return the info for a path. A symlink is described by its target, or as itself if it dangles."""
         if not S_ISLNK(found.st_mode):
             return described(path, found)
@@ -390,7 +390,9 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
         try:
             listing = self._vol.scandir(self._seen(path))
             entries = [(self._listed_as(transaction, entry.path), entry) async for entry in listing]
-            found = [await self._told(name, stat_result(entry.iatt)) for name, entry in entries if name is not None]
+            found = [
+                await self._info_from_stat(name, stat_result(entry.iatt)) for name, entry in entries if name is not None
+            ]
         except NotADirectoryError:
             found = [await self._info(path)]
         return found if detail else [each["name"] for each in found]

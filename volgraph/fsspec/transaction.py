@@ -475,7 +475,7 @@ class VolumeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no typ
             around.set(others)
             _open.pop(self, None)
             if self.files:
-                self._tell(cause or failed)
+                self._defer_rollback(cause or failed)
         if failed is not None and cause is None:
             raise failed
 
@@ -534,10 +534,10 @@ class VolumeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no typ
             error.add_note("\n".join(["The transaction is committed, but:", *back, *leftover_lines(hidden)]))
             raise
 
-    def _tell(self, error: BaseException | None) -> None:
+    def _defer_rollback(self, error: BaseException | None) -> None:
         """Defer the remaining rollback and report it. It is also logged, since the error may be caught."""
-        told = defer_rollback(self.files)
+        message = defer_rollback(self.files)
         self.files.clear()
-        log.warning("%s", told)
+        log.warning("%s", message)
         if error is not None:
-            error.add_note(told)
+            error.add_note(message)

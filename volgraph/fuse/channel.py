@@ -159,7 +159,7 @@ CHECKED_XATTRS = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
 WRITING = frozenset((Request.WRITE, Request.FALLOCATE, Request.COPY_FILE_RANGE))
 """The requests that are never repeated as root, whose writes would keep a file's set-id bits."""
 REQUESTS_BEFORE_YIELD = 64
-SECONDS_AT_ONCE = 0.0005
+SECONDS_BEFORE_YIELD = 0.0005
 """Limits on the number of requests handled, and on the time spent, before yielding to other tasks."""
 ENDED = object()
 """Sentinel for a fop that completes in its first step."""
@@ -199,7 +199,7 @@ class Device:
     _answering: dict[int, RequestHandler] = field(init=False)
     _buffers: Buffers = field(init=False)
     _stalls: StallGuard = field(init=False)
-    _room: list[memoryview] = field(init=False, factory=list)
+    _read_buffers: list[memoryview] = field(init=False, factory=list)
     """The buffer for the next request. The list is empty if a write has taken over the previous buffer."""
     _busy_poller: BusyPoller = field(init=False)
     _loop: asyncio.AbstractEventLoop = field(init=False)
@@ -254,7 +254,7 @@ class Device:
 
     async def _lead(self) -> None:
         now = self._loop.time
-        turn_ends, left = now() + SECONDS_AT_ONCE, REQUESTS_BEFORE_YIELD
+        turn_ends, left = now() + SECONDS_BEFORE_YIELD, REQUESTS_BEFORE_YIELD
         while True:
             work = self._next()
             if work is None:
@@ -273,16 +273,16 @@ class Device:
                 self._start_leader()
                 await resume(work, awaited)
                 return
-            turn_ends, left = now() + SECONDS_AT_ONCE, REQUESTS_BEFORE_YIELD
+            turn_ends, left = now() + SECONDS_BEFORE_YIELD, REQUESTS_BEFORE_YIELD
 
     def _next(self) -> Coroutine[Any, Any, None] | None:
         """Return the coroutine for the next request that needs fops, or None if no request is pending."""
-        room = self._room
+        buffers = self._read_buffers
         while True:
-            if not room:
-                room.append(memoryview(self._buffers.free()))
+            if not buffers:
+                buffers.append(memoryview(self._buffers.free()))
             try:
-                length = os.readv(self.file, room)
+                length = os.readv(self.file, buffers)
             except BlockingIOError:
                 return None
             except OSError as error:
@@ -294,12 +294,12 @@ class Device:
             if not length:
                 self.ended.resolve(None)
                 return None
-            _, kind, unique, number, uid, gid, pid, _, _ = REQUEST.unpack_from(room[0])
+            _, kind, unique, number, uid, gid, pid, _, _ = REQUEST.unpack_from(buffers[0])
             body: Buffer
             if length > COPIED_BYTES_MAX and kind == WRITE:
-                body = room.pop()[BODY_AT:length]
+                body = buffers.pop()[BODY_AT:length]
             else:
-                body = room[0][BODY_AT:length].tobytes()
+                body = buffers[0][BODY_AT:length].tobytes()
             if kind in self._answering:
                 return self._answer(kind, unique, number, (uid, gid, pid), body)
             self._handle_inline(kind, unique, number, body)

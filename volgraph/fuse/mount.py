@@ -57,7 +57,7 @@ DROP_SECONDS = 0.2
 
 The wait is bounded because the calling process may itself hold that directory's lock.
 """
-TOLD_SECONDS = 5.0
+SEND_SECONDS = 5.0
 """How long a lock grant waits for pending invalidations, which a process that hangs in a directory can block."""
 
 
@@ -116,7 +116,7 @@ class Invalidator:
         sent.when_settled(partial(self._purges.discard, sent))
         await sent
 
-    async def wait_until_sent(self, seconds: float = TOLD_SECONDS) -> None:
+    async def wait_until_sent(self, seconds: float = SEND_SECONDS) -> None:
         """Wait at most `seconds` until the kernel has received the invalidations queued so far."""
         if self._done < self._given:
             reached = asyncio.Event()
@@ -145,7 +145,7 @@ class Invalidator:
     def _schedule_invalidation(self, changed: tuple[Gfid, bytes], is_last_try: bool = False) -> None:
         if changed not in self._queued:
             self._queued.add(changed)
-            self._give(partial(self._tell, changed, is_last_try))
+            self._give(partial(self._notify_kernel, changed, is_last_try))
 
     def _give(self, job: Callable[[], object]) -> None:
         self._given += 1
@@ -158,7 +158,7 @@ class Invalidator:
             job()
             self._done += 1
 
-    def _tell(self, changed: tuple[Gfid, bytes], is_last_try: bool) -> None:
+    def _notify_kernel(self, changed: tuple[Gfid, bytes], is_last_try: bool) -> None:
         self._queued.discard(changed)  # before sending, so that any later change is queued again
         known = [self._send(message) for message in self._messages(*changed)]
         if changed != ANYTHING and known[:1] == [False] and not is_last_try:

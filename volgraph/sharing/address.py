@@ -17,11 +17,11 @@ SOCKET_NAME = "volgraph.sock"
 @contextmanager
 def socket_of(directory: str) -> Iterator[str]:
     """Yield the path of a brick's control socket. It goes through /proc, as socket paths are limited to 107 bytes."""
-    folder = os.open(os.path.join(directory, STATE_DIRECTORY), os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+    state_fd = os.open(os.path.join(directory, STATE_DIRECTORY), os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
-        yield f"/proc/self/fd/{folder}/{SOCKET_NAME}"
+        yield f"/proc/self/fd/{state_fd}/{SOCKET_NAME}"
     finally:
-        os.close(folder)
+        os.close(state_fd)
 
 
 def on_network_filesystem(directory: str) -> bool:

@@ -139,13 +139,13 @@ class ControlSockets:
         path = os.path.join(directory, STATE_DIRECTORY, SOCKET_NAME)
         with suppress(FileNotFoundError):
             os.unlink(path)
-        folder = os.stat(os.path.dirname(path))
+        parent = os.stat(os.path.dirname(path))
         sessions: list[ControlSession] = []
         with socket_of(directory) as short, anyio.CancelScope(shield=True):  # cancelling `listen` would leak a socket
             listener = await self._graph.seams.network.listen(short, 0, partial(self._on_connect, sessions))
-        if os.geteuid() == 0 and folder.st_uid:  # let the brick's user connect too
+        if os.geteuid() == 0 and parent.st_uid:  # let the brick's user connect too
             with suppress(OSError):
-                os.chown(path, folder.st_uid, folder.st_gid)
+                os.chown(path, parent.st_uid, parent.st_gid)
         return ControlSocket(path, listener, _inode(path), sessions)
 
     def _on_connect(self, sessions: list[ControlSession], connection: Connection) -> Receiver:

@@ -56,13 +56,13 @@ class Successor:
 
         Return True if one already existed. It may still be loading, or syncing the disks.
         """
-        folder, lock = self._open_lock()
+        state_dir, lock = self._open_lock()
         if lock < 0:
             return False
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if self.spec is not None:
-                self._start(self.spec, lock, os.stat(folder))
+                self._start(self.spec, lock, os.stat(state_dir))
             elif self.take_over is not None:
                 self.take_over(lock)
         except BlockingIOError:
@@ -91,19 +91,21 @@ class Successor:
     def _open_lock(self) -> tuple[str, int]:
         """Open the lock file on the first available brick. Return its directory and descriptor, or -1 for none."""
         for directory in self.directories:
-            folder = os.path.join(directory, STATE_DIRECTORY)
+            state_dir = os.path.join(directory, STATE_DIRECTORY)
             with suppress(OSError):
-                return folder, os.open(os.path.join(folder, LOCK_NAME), os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+                return state_dir, os.open(
+                    os.path.join(state_dir, LOCK_NAME), os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600
+                )
         return "", -1
 
-    def _start(self, spec: Spec, lock: int, folder: os.stat_result) -> None:
+    def _start(self, spec: Spec, lock: int, state_dir: os.stat_result) -> None:
         """Spawn the successor.
 
         The spec goes through a pipe, because it may contain passwords and every user can see process arguments. Root
         starts the process as the brick's user, who otherwise could not open new files.
         """
         words = [sys.executable, "-P", "-m", "volgraph", "keep", "--until-idle", str(IDLE_SECONDS), "--top", self.top]
-        user = {"user": folder.st_uid, "group": folder.st_gid, "extra_groups": []} if os.geteuid() == 0 else {}
+        user = {"user": state_dir.st_uid, "group": state_dir.st_gid, "extra_groups": []} if os.geteuid() == 0 else {}
         process = subprocess.Popen(  # type: ignore[call-overload]
             [*words, "-"],
             stdin=subprocess.PIPE,

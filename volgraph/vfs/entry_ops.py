@@ -86,10 +86,10 @@ class VolumeEntries(VolumeAttributes):
         If only part of the directory can be read, the error is raised after the readable entries.
         """
         above = os.fspath(path)
-        listed, folder = await self._scan(path), os.path.join(above, above[:0])
+        listed, prefix = await self._scan(path), os.path.join(above, above[:0])
         for name, found in listed.entries:
             own = name if isinstance(above, bytes) else name.decode(ENCODING, ERRORS)
-            yield DirEntry(own, folder + own, found)
+            yield DirEntry(own, prefix + own, found)
         if listed.error is not None:
             raise at_path(self._caller.explained(listed.error), self._caller.named(path))
 

@@ -502,7 +502,7 @@ def test_progress_prints_once_a_minute_without_a_terminal(capsys: pytest.Capture
     clock = iter([0.0, 1.0, 60.0, 60.0, 61.0, 119.0])
     line = PeriodicProgress("m.vol:/: healing", lambda: next(clock))
     for count in range(4):
-        line.say(f"{count} healed")
+        line.set_text(f"{count} healed")
 
     assert capsys.readouterr().err == "volgraph: m.vol:/: healing: 1 healed\n"
 

@@ -341,7 +341,7 @@ def test_walks_show_progress_and_stop_on_interrupt(monkeypatch, pattern, walk):
 
     shown = []
     fill("a", {pattern.format(number): "" for number in range(250)})
-    monkeypatch.setattr("volgraph.cli.common.PeriodicProgress.say", say)
+    monkeypatch.setattr("volgraph.cli.common.PeriodicProgress.set_text", say)
     refused("m.vol", "a", "b", status=130)
     assert shown == ["100 entries"]
 

@@ -71,14 +71,14 @@ def demo_gluster() -> int:
     if os.geteuid():
         raise OSError(errno.EPERM, "GlusterFS needs root: sudo volgraph demo --gluster")
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the cluster is still shut down
-    folder = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
+    workdir = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
     say(ABOUT)
     verdicts = Verdicts()
     try:
-        with running_cluster(folder) as cluster:
-            Scenes(folder, cluster, verdicts).run()
+        with running_cluster(workdir) as cluster:
+            Scenes(workdir, cluster, verdicts).run()
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(workdir, ignore_errors=True)
     if verdicts.broken:
         say(f"\n{len(verdicts.broken)} checks failed: {'; '.join(verdicts.broken)}")
         return 1
@@ -89,8 +89,8 @@ def demo_gluster() -> int:
 class Cluster:
     """A glusterd and its CLI socket."""
 
-    def __init__(self, folder: Path, host: str) -> None:
-        self.folder = folder
+    def __init__(self, workdir: Path, host: str) -> None:
+        self.workdir = workdir
         self.host = host
 
     def gluster(self, *words: str) -> str:
@@ -98,25 +98,25 @@ class Cluster:
         command = [
             "gluster",
             "--mode=script",
-            f"--glusterd-sock={self.folder}/cli.sock",
-            f"--log-file={self.folder}/log",
+            f"--glusterd-sock={self.workdir}/cli.sock",
+            f"--log-file={self.workdir}/log",
         ]
-        return typed([*command, *words], self.folder)
+        return typed([*command, *words], self.workdir)
 
 
 @contextmanager
-def running_cluster(folder: Path) -> Iterator[Cluster]:
+def running_cluster(workdir: Path) -> Iterator[Cluster]:
     """Run a single-node cluster, and stop all its processes on exit."""
-    cluster = Cluster(folder, free_address())
+    cluster = Cluster(workdir, free_address())
     for name in ("state", "run"):
-        (folder / name).mkdir()
-    (folder / "glusterd.vol").write_text(MANAGEMENT.format(folder=folder, host=cluster.host, port=PORT))
+        (workdir / name).mkdir()
+    (workdir / "glusterd.vol").write_text(MANAGEMENT.format(workdir=workdir, host=cluster.host, port=PORT))
     files = {"-f": "glusterd.vol", "-l": "log", "-p": "glusterd.pid"}
-    command = ["glusterd", "-N", *(word for option, name in files.items() for word in (option, f"{folder}/{name}"))]
+    command = ["glusterd", "-N", *(word for option, name in files.items() for word in (option, f"{workdir}/{name}"))]
     quiet = subprocess.DEVNULL
     daemon = subprocess.Popen(command, stdin=quiet, stdout=quiet, stderr=quiet)
     try:
-        wait_until(lambda: answers(folder / "cli.sock"), "glusterd replies")
+        wait_until(lambda: answers(workdir / "cli.sock"), "glusterd replies")
         yield cluster
     finally:
         with suppress(OSError):
@@ -124,13 +124,13 @@ def running_cluster(folder: Path) -> Iterator[Cluster]:
                 cluster.gluster("volume", "stop", name, "force")  # stops the bricks
         daemon.terminate()
         daemon.wait(PATIENCE)
-        for log in LOGS.glob(str(folder).strip("/").replace("/", "-") + "*"):
+        for log in LOGS.glob(str(workdir).strip("/").replace("/", "-") + "*"):
             log.unlink()
 
 
 class Scenes:
-    def __init__(self, folder: Path, cluster: Cluster, verdicts: Verdicts) -> None:
-        self._folder = folder
+    def __init__(self, workdir: Path, cluster: Cluster, verdicts: Verdicts) -> None:
+        self._workdir = workdir
         self._cluster = cluster
         self._verdicts = verdicts
         self._url = f"gluster://{cluster.host}/photos"
@@ -143,7 +143,7 @@ class Scenes:
 
     def _make(self) -> None:
         step("Create a GlusterFS volume: two sets of three replicas")
-        bricks = [f"{self._cluster.host}:{self._folder}/brick{number}" for number in range(BRICKS)]
+        bricks = [f"{self._cluster.host}:{self._workdir}/brick{number}" for number in range(BRICKS)]
         say(f"   $ gluster volume create photos replica 3 {bricks[0]} ... brick{BRICKS - 1}")
         self._cluster.gluster("volume", "create", "photos", "replica", "3", *bricks, "force")
         say("   $ gluster volume start photos")
@@ -152,7 +152,7 @@ class Scenes:
 
     def _fill(self) -> None:
         step("Write to it without GlusterFS's client libraries")
-        source = self._folder / "album"
+        source = self._workdir / "album"
         source.mkdir()
         for number in range(FILES):
             (source / f"{number}.jpg").write_bytes(os.urandom(20_000))
@@ -162,60 +162,60 @@ class Scenes:
             say("   skipped: writing a table with pandas (pip install pandas fsspec)")
             return
         say(f'   >>> table.to_csv("{self._url}:/steps.csv")')
-        say("   " + typed([sys.executable, "-c", PANDAS, f"{self._url}:/steps.csv"], self._folder).strip())
+        say("   " + typed([sys.executable, "-c", PANDAS, f"{self._url}:/steps.csv"], self._workdir).strip())
 
     def _lose_a_brick(self) -> None:
         step("A brick dies, and the volume stays available")
-        os.kill(self._bricks_up()[f"{self._folder}/brick0"], signal.SIGKILL)
+        os.kill(self._bricks_up()[f"{self._workdir}/brick0"], signal.SIGKILL)
         wait_until(lambda: len(self._bricks_up()) == BRICKS - 1, "glusterd has noticed")
-        say(f"   killed: the process of {self._folder}/brick0")
-        (self._folder / "late").write_text("written while a brick was dead\n")
+        say(f"   killed: the process of {self._workdir}/brick0")
+        (self._workdir / "late").write_text("written while a brick was dead\n")
         self._volgraph("cp", "late", f"{self._url}:/album/late")
         status = self._volgraph("status", self._url)
         self._verdicts.check("volgraph status says so", [] if status.startswith("degraded") else status.splitlines())
 
     def _read_with_gluster(self) -> None:
         step("Read everything through GlusterFS's own mount")
-        there = self._folder / "mnt"
+        there = self._workdir / "mnt"
         there.mkdir()
         try:
-            how = [f"--log-file={self._folder}/mount.log", "--volfile-id=photos"]
-            typed(["glusterfs", f"--volfile-server={self._cluster.host}", *how, there], self._folder)
+            how = [f"--log-file={self._workdir}/mount.log", "--volfile-id=photos"]
+            typed(["glusterfs", f"--volfile-server={self._cluster.host}", *how, there], self._workdir)
             wait_until(lambda: os.path.ismount(there), "it is mounted")
         except OSError as error:
             say(f"   skipped: this machine cannot mount ({error.strerror or error})")
             return
         try:
-            (self._folder / "album/late").write_text("written while a brick was dead\n")
+            (self._workdir / "album/late").write_text("written while a brick was dead\n")
             wrong = [
                 path.name
-                for path in sorted((self._folder / "album").iterdir())
+                for path in sorted((self._workdir / "album").iterdir())
                 if not (there / "album" / path.name).is_file()
                 or (there / "album" / path.name).read_bytes() != path.read_bytes()
             ]
             self._verdicts.check("every file is there, byte for byte", wrong)
         finally:
-            typed(["umount", "-l", there], self._folder)
+            typed(["umount", "-l", there], self._workdir)
 
     def _bricks_up(self) -> dict[str, int]:
         """Return the pids of the running bricks, by directory."""
-        told = ElementTree.fromstring(self._cluster.gluster("volume", "status", "photos", "--xml"))
-        up = [node for node in told.iter("node") if node.findtext("status") == "1"]
+        report = ElementTree.fromstring(self._cluster.gluster("volume", "status", "photos", "--xml"))
+        up = [node for node in report.iter("node") if node.findtext("status") == "1"]
         found = {node.findtext("path") or "": int(node.findtext("pid") or 0) for node in up}
         return {path: pid for path, pid in found.items() if path.startswith("/")}
 
     def _volgraph(self, *words: str) -> str:
         """Run a volgraph command and show its output."""
         say(f"   $ volgraph {' '.join(words)}")
-        out = typed([sys.executable, "-m", "volgraph", *words], self._folder)
+        out = typed([sys.executable, "-m", "volgraph", *words], self._workdir)
         for line in filter(None, out.splitlines()[:NAMES_SHOWN]):
             say(f"     {line}")
         return out
 
 
-def typed(command: Sequence[str | Path], folder: Path) -> str:
+def typed(command: Sequence[str | Path], workdir: Path) -> str:
     """Run a command and return its output. If it fails, raise OSError with its message."""
-    ran = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=PATIENCE * 2)
+    ran = subprocess.run(command, cwd=workdir, capture_output=True, text=True, timeout=PATIENCE * 2)
     if ran.returncode:
         raise OSError(errno.EIO, (ran.stderr or ran.stdout).strip(), str(command[0]))
     return ran.stdout

@@ -213,38 +213,38 @@ class Verdicts:
 
 async def demo(files_max: int = FILES_MAX) -> int:
     """Run the demo in a temporary directory, which is removed afterwards. Return the exit status."""
-    folder = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
+    workdir = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
     try:
-        return await _demo(folder, files_max)
+        return await _demo(workdir, files_max)
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(workdir, ignore_errors=True)
 
 
-async def _demo(folder: Path, files_max: int) -> int:
+async def _demo(workdir: Path, files_max: int) -> int:
     verdicts = Verdicts()
     say(ABOUT)
     for name in ("near", "far"):
-        (folder / name).mkdir()
-    (folder / "served.vol").write_text(SERVED)
-    step(f"A second process serves the directory {folder}/far")
-    async with _serving(folder) as server:
-        params: Params = {"dir": folder, "port": server.port}
+        (workdir / name).mkdir()
+    (workdir / "served.vol").write_text(SERVED)
+    step(f"A second process serves the directory {workdir}/far")
+    async with _serving(workdir) as server:
+        params: Params = {"dir": workdir, "port": server.port}
         step("A spec combines the served directory and a local one into a mirror")
         say(_indented(MIRROR.rstrip()))
         async with open(parse(MIRROR, SPEC.name, params=params)) as volume:
             say()
             say(_indented(tree(volume.graph.top, strokes=strokes())))
-            await _lose_and_heal(volume, folder, server, verdicts, files_max)
-        await _undelete(folder, params, verdicts)
-        await _keep(folder, server, verdicts)
-        await _mount(folder, server, verdicts)
-        await _add_replica(folder, server, verdicts)
+            await _lose_and_heal(volume, workdir, server, verdicts, files_max)
+        await _undelete(workdir, params, verdicts)
+        await _keep(workdir, server, verdicts)
+        await _mount(workdir, server, verdicts)
+        await _add_replica(workdir, server, verdicts)
     return verdicts.conclude("`volgraph --help`, or `volgraph demo --tree`")
 
 
 @asynccontextmanager
-async def _serving(folder: Path) -> AsyncIterator[Server]:
-    server = Server(folder / "served.vol", {"dir": folder})
+async def _serving(workdir: Path) -> AsyncIterator[Server]:
+    server = Server(workdir / "served.vol", {"dir": workdir})
     try:
         await server.start()
         yield server
@@ -252,13 +252,13 @@ async def _serving(folder: Path) -> AsyncIterator[Server]:
         await server.stop()
 
 
-async def _lose_and_heal(volume: Volume, folder: Path, server: Server, verdicts: Verdicts, files_max: int) -> None:
+async def _lose_and_heal(volume: Volume, workdir: Path, server: Server, verdicts: Verdicts, files_max: int) -> None:
     library = Path(sysconfig.get_path("stdlib"))
     chosen = library_files(library, files_max)
 
     step(f"Copy a real tree into the mirror: {library}")
     await copy_library(volume, library, "/library", chosen)
-    verdicts.check("both bricks hold the same", differences(folder / "near", folder / "far"))
+    verdicts.check("both bricks hold the same", differences(workdir / "near", workdir / "far"))
 
     step("Copy the tree once more, and kill the server (SIGKILL) in the middle")
     await copy_library(volume, library, "/again", chosen, server)
@@ -284,16 +284,16 @@ async def _lose_and_heal(volume: Volume, folder: Path, server: Server, verdicts:
     left = [*report.pending, *report.split_brain, *report.failed]
     verdicts.check("nothing is pending any more", [f"{item.path!r} {item.reason}" for item in left])
     verdicts.check("volgraph status says so", await _unlike(volume, "healthy"))
-    verdicts.check("both bricks hold the same", differences(folder / "near", folder / "far"))
+    verdicts.check("both bricks hold the same", differences(workdir / "near", workdir / "far"))
     verdicts.check("every file of the copy can be read", await unreadable(volume, library, "/again", chosen))
-    await _by_hand(volume, folder, f"/again/{chosen[0].relative_to(library)}", verdicts)
+    await _edit_out_of_band(volume, workdir, f"/again/{chosen[0].relative_to(library)}", verdicts)
 
 
-async def _undelete(folder: Path, params: Params, verdicts: Verdicts) -> None:
+async def _undelete(workdir: Path, params: Params, verdicts: Verdicts) -> None:
     step("A mirror also copies mistakes. Put a trash above it, delete a file, and restore it")
     say(_indented(TRASH.rstrip()))
     name, text = "thesis.txt", b"three years of work\n"
-    path, replicas = f"/{name}", [folder / brick / name for brick in ("near", "far")]
+    path, replicas = f"/{name}", [workdir / brick / name for brick in ("near", "far")]
     async with open(parse(MIRROR + TRASH, SPEC.name, params=params)) as volume:
         await volume.write_bytes(path, text)
         _typed("rm", path=path)
@@ -307,18 +307,18 @@ async def _undelete(folder: Path, params: Params, verdicts: Verdicts) -> None:
     verdicts.check("the file is back on both bricks", [wrong for each in replicas for wrong in _lacking(each, text)])
 
 
-async def _keep(folder: Path, server: Server, verdicts: Verdicts) -> None:
+async def _keep(workdir: Path, server: Server, verdicts: Verdicts) -> None:
     """Use the mirror from three processes: one keeps it, one watches it, and this one writes."""
     step("Run `volgraph keep` in the background, and watch it from another process")
     async with (
-        _staying(folder, server.port, "keep") as keeper,
-        _staying(folder, server.port, "status", "--watch") as watcher,
+        _staying(workdir, server.port, "keep") as keeper,
+        _staying(workdir, server.port, "status", "--watch") as watcher,
     ):
         await keeper.until("keeping")
         await watcher.until("healthy")
         server.kill()
         await watcher.until("degraded")
-        params: Params = {"dir": folder, "port": server.port}
+        params: Params = {"dir": workdir, "port": server.port}
         async with open(parse(MIRROR, SPEC.name, params=params), wait=START_SECONDS) as volume:
             await volume.write_bytes("/kept", b"while one brick was away\n")
         say("   this process has written /kept")
@@ -327,16 +327,16 @@ async def _keep(folder: Path, server: Server, verdicts: Verdicts) -> None:
         await keeper.until("has healed")
         await watcher.until("healthy")
     verdicts.check(
-        "the replica was healed without a command", _lacking(folder / "far/kept", b"while one brick was away\n")
+        "the replica was healed without a command", _lacking(workdir / "far/kept", b"while one brick was away\n")
     )
 
 
-async def _mount(folder: Path, server: Server, verdicts: Verdicts) -> None:
+async def _mount(workdir: Path, server: Server, verdicts: Verdicts) -> None:
     """Let a shell script write to a mount while one brick goes offline and comes back."""
     step("Mount the mirror, so that any application can use it")
-    directory = folder / "photos"
+    directory = workdir / "photos"
     directory.mkdir()
-    async with _staying(folder, server.port, "mount", directory=directory) as mount:
+    async with _staying(workdir, server.port, "mount", directory=directory) as mount:
         try:
             await mount.until("is mounted")
         except anyio.EndOfStream:
@@ -356,15 +356,15 @@ async def _mount(folder: Path, server: Server, verdicts: Verdicts) -> None:
         async with _running("status", "--watch", str(directory)) as watcher:
             await watcher.until("healthy")
     diary = b"".join(b"day %d\n" % day for day in range(1, DAYS + 1))
-    both = [*_lacking(folder / "near/diary", diary), *_lacking(folder / "far/diary", diary)]
+    both = [*_lacking(workdir / "near/diary", diary), *_lacking(workdir / "far/diary", diary)]
     verdicts.check("both bricks have every line", both)
 
 
-async def _add_replica(folder: Path, server: Server, verdicts: Verdicts) -> None:
+async def _add_replica(workdir: Path, server: Server, verdicts: Verdicts) -> None:
     """Add a third replica to a running keeper, while this process writes to an open file through it."""
     step("Add a third replica while a process keeps writing")
-    params: Params = {"dir": folder, "port": server.port}
-    spec, lines, errors, done = folder / SPEC.name, list[bytes](), list[str](), anyio.Event()
+    params: Params = {"dir": workdir, "port": server.port}
+    spec, lines, errors, done = workdir / SPEC.name, list[bytes](), list[str](), anyio.Event()
 
     async def write() -> None:
         try:
@@ -379,37 +379,37 @@ async def _add_replica(folder: Path, server: Server, verdicts: Verdicts) -> None
     async def command(name: str, *operands: str, settings: Sequence[str] = ()) -> None:
         _typed(name, after=" ".join(operands))
         line = [sys.executable, "-m", "volgraph", name, *settings, SPEC.name, *operands]
-        result = await anyio.run_process(line, cwd=folder, stderr=subprocess.STDOUT, check=False)
+        result = await anyio.run_process(line, cwd=workdir, stderr=subprocess.STDOUT, check=False)
         facts = [each for each in os.fsdecode(result.stdout).splitlines() if not each.startswith("hint:")]
         say(_indented("\n".join(facts[-NAMES_SHOWN:])))
         verdicts.check(
             f"volgraph {name} has succeeded", [f"exit status {result.returncode}"] if result.returncode else []
         )
 
-    async with _staying(folder, server.port, "keep") as keeper, anyio.create_task_group() as tasks:
+    async with _staying(workdir, server.port, "keep") as keeper, anyio.create_task_group() as tasks:
         await keeper.until("keeping")
         tasks.start_soon(write)
         while not lines and not errors:  # noqa: ASYNC110
             await anyio.sleep(0.02)
-        (folder / "third").mkdir()
+        (workdir / "third").mkdir()
         spec.write_text(THIRD + MIRROR.replace("near far", "near far third"))
         say("   the spec now has a brick `third`, and `subvolumes near far third`")
         await command("reload")
         await command("accept", "third", settings=[f"--set={key}={value}" for key, value in params.items()])
         done.set()
     verdicts.check(f"the writer saw no error in {len(lines)} writes", errors)
-    verdicts.check("the new replica has every line", _lacking(folder / "third/journal", b"".join(lines)))
-    verdicts.check("it holds the same as the first", differences(folder / "near", folder / "third"))
+    verdicts.check("the new replica has every line", _lacking(workdir / "third/journal", b"".join(lines)))
+    verdicts.check("it holds the same as the first", differences(workdir / "near", workdir / "third"))
 
 
 @asynccontextmanager
 async def _staying(
-    folder: Path, port: int, command: str, *options: str, directory: Path | None = None
+    workdir: Path, port: int, command: str, *options: str, directory: Path | None = None
 ) -> AsyncIterator[BackgroundCommand]:
-    (folder / SPEC.name).write_text(MIRROR)
+    (workdir / SPEC.name).write_text(MIRROR)
     _typed(command, *options, after=directory.name if directory else "")
-    settings = (f"--set=dir={folder}", f"--set=port={port}")
-    places = [str(folder / SPEC.name), *([] if directory is None else [str(directory)])]
+    settings = (f"--set=dir={workdir}", f"--set=port={port}")
+    places = [str(workdir / SPEC.name), *([] if directory is None else [str(directory)])]
     async with _running(command, *options, *settings, *places) as running:
         yield running
 
@@ -425,9 +425,9 @@ async def _running(command: str, *words: str) -> AsyncIterator[BackgroundCommand
                 process.terminate()
 
 
-async def _by_hand(volume: Volume, folder: Path, path: str, verdicts: Verdicts) -> None:
+async def _edit_out_of_band(volume: Volume, workdir: Path, path: str, verdicts: Verdicts) -> None:
     """Change files directly on the bricks, and resolve the resulting conflicts."""
-    near, far = (folder / name / path.lstrip("/") for name in ("near", "far"))
+    near, far = (workdir / name / path.lstrip("/") for name in ("near", "far"))
     before = near.read_bytes()
 
     step(f"Edit {near} out of band, directly on the brick, and add a file")
@@ -465,7 +465,7 @@ async def _by_hand(volume: Volume, folder: Path, path: str, verdicts: Verdicts) 
     verdicts.check("the damage is found, though size and time are the same", _unlisted(report, path, (near, far)))
     _typed("resolve", "--discard", path=path, after="source=near")
     await volume.heal(path, resolve="source=near", discard=True)
-    verdicts.check("both bricks hold the same", differences(folder / "near", folder / "far"))
+    verdicts.check("both bricks hold the same", differences(workdir / "near", workdir / "far"))
 
 
 async def _unlike(volume: Volume, verdict: str) -> list[str]:
@@ -528,7 +528,7 @@ async def copy_library(
 ) -> int:
     """Copy the chosen files and return their total size. Kill `server` half-way, if it is given."""
     wanted = {os.fspath(path) for path in chosen}
-    wanted |= {os.fspath(folder) for path in chosen for folder in path.parents}
+    wanted |= {os.fspath(workdir) for path in chosen for workdir in path.parents}
     copied = 0
 
     def progress(path: str, size: int) -> None:
@@ -550,8 +550,8 @@ async def copy_library(
 async def change_library(volume: Volume, library: Path, chosen: list[Path]) -> None:
     """Change the first copy of the library: replace a file, rename a directory and remove another one."""
     files = sorted({path.relative_to(library).parts for path in chosen})
-    folders = list(dict.fromkeys(parts[0] for parts in files if len(parts) > 1))
-    replaced, moved, removed = "/".join(files[-1]), folders[0], folders[1]
+    directories = list(dict.fromkeys(parts[0] for parts in files if len(parts) > 1))
+    replaced, moved, removed = "/".join(files[-1]), directories[0], directories[1]
     await volume.write_bytes(f"/library/{replaced}", b"written while one brick was away\n")
     await volume.rename(f"/library/{moved}", "/library/renamed")
     await volume.rmtree(f"/library/{removed}")
@@ -592,10 +592,10 @@ def library_files(library: Path, files_max: int) -> list[Path]:
 
 
 def _sources(library: Path) -> Iterator[Path]:
-    for folder, folders, files in os.walk(library):
-        folders[:] = sorted(set(folders) - LEFT_OUT)
+    for workdir, directories, files in os.walk(library):
+        directories[:] = sorted(set(directories) - LEFT_OUT)
         for name in sorted(files):
-            path = Path(folder, name)
+            path = Path(workdir, name)
             if not name.endswith(".pyc") and path.lstat().st_size <= FILE_BYTES_MAX:
                 yield path
 
@@ -615,11 +615,11 @@ def differences(left: Path, right: Path) -> list[str]:
 def _contents(brick: Path) -> dict[str, tuple[int, str]]:
     """Return the mode and contents of every object by path, excluding the brick's metadata in .glusterfs."""
     found: dict[str, tuple[int, str]] = {}
-    for folder, folders, files in os.walk(brick):
-        if Path(folder) == brick and ".glusterfs" in folders:
-            folders.remove(".glusterfs")
-        for name in (*folders, *files):
-            path = os.path.join(folder, name)
+    for workdir, directories, files in os.walk(brick):
+        if Path(workdir) == brick and ".glusterfs" in directories:
+            directories.remove(".glusterfs")
+        for name in (*directories, *files):
+            path = os.path.join(workdir, name)
             mode = os.lstat(path).st_mode
             text = ""
             if mode_bits.S_ISLNK(mode):

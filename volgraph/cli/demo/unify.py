@@ -50,16 +50,16 @@ def spec(disks: Sequence[str], children: Sequence[str], *options: str) -> str:
 
 async def demo_unify() -> int:
     """Run the demo in a temporary directory, which is removed afterwards. Return the exit status."""
-    folder = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
+    workdir = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
     try:
-        return await Demo(folder).run()
+        return await Demo(workdir).run()
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(workdir, ignore_errors=True)
 
 
 class Demo:
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, workdir: Path) -> None:
+        self._workdir = workdir
         self._verdicts = Verdicts()
         self._files: dict[str, bytes] = {}
         """The expected contents of the pool."""
@@ -78,10 +78,10 @@ class Demo:
     async def _adopt(self) -> None:
         step("Disk c already has films: adopt them into the namespace")
         for name in (*DISKS, "names", "c/films"):
-            (self._folder / name).mkdir()
+            (self._workdir / name).mkdir()
         for number in range(3):
             self._files[f"films/{number}.mkv"] = data = os.urandom(50_000)
-            (self._folder / f"c/films/{number}.mkv").write_bytes(data)
+            (self._workdir / f"c/films/{number}.mkv").write_bytes(data)
         self._write_spec(spec(DISKS, DISKS))
         await self._volgraph("adopt", "pool.vol")
         await self._volgraph("ls", "pool.vol:/films")
@@ -89,7 +89,7 @@ class Demo:
 
     async def _spread(self) -> None:
         step(f"{FILES} files are spread by the free space of the disks")
-        source = self._folder / "documents"
+        source = self._workdir / "documents"
         source.mkdir()
         for number in range(FILES):
             kind = "jpg" if number < PICTURES else "txt"
@@ -103,14 +103,14 @@ class Demo:
     async def _lose_a_disk(self) -> None:
         step("Disk b goes offline: its files are still listed, so no application assumes that they were deleted")
         on_b = sorted(self._on("b"))
-        (self._folder / "b").rename(self._folder / "unplugged")
+        (self._workdir / "b").rename(self._workdir / "unplugged")
         listed = await self._volgraph("ls", "pool.vol:/documents", shown=False)
         say(f"   {len(listed.splitlines())} names")
         self._verdicts.check("no entry is missing", [] if len(listed.splitlines()) == FILES else ["some are"])
         await self._volgraph("cat", f"pool.vol:/{on_b[0]}", fails=True)
         await self._volgraph("rm", f"pool.vol:/{on_b[0]}")
         del self._files[on_b[0]]
-        (self._folder / "unplugged").rename(self._folder / "b")
+        (self._workdir / "unplugged").rename(self._workdir / "b")
         say("   b is back")
         await self._volgraph("heal", "pool.vol")
         self._verdicts.check("the removed file is gone from b, too", sorted({on_b[0]} & self._on("b")))
@@ -124,7 +124,7 @@ class Demo:
         async def write() -> None:
             nonlocal written
             parsed = parse(self._spec, "pool.vol")
-            parsed.folder = str(self._folder)
+            parsed.workdir = str(self._workdir)
             async with open(parsed) as volume, volume.open(path, "ab") as diary:
                 while not over.is_set():
                     await diary.write(b"%07d\n" % written)
@@ -144,7 +144,7 @@ class Demo:
     async def _pictures(self) -> None:
         step("Remove b from the spec; two new disks become a mirror that gets all pictures")
         for name in ("d", "e"):
-            (self._folder / name).mkdir()
+            (self._workdir / name).mkdir()
         disks = ("a", "c", "d", "e")
         self._write_spec(spec(disks, ("a", "c", "pictures"), "scheduler switch", "switch.case *.jpg:pictures"))
         say("     option scheduler switch")
@@ -159,13 +159,13 @@ class Demo:
 
     def _write_spec(self, text: str) -> None:
         self._spec = text
-        (self._folder / "pool.vol").write_text(text)
+        (self._workdir / "pool.vol").write_text(text)
 
     async def _volgraph(self, *words: str, shown: bool = True, fails: bool = False) -> str:
         """Run a volgraph command and show its output."""
         say(f"   $ volgraph {' '.join(words)}")
         command = [sys.executable, "-m", "volgraph", *words]
-        ran = await anyio.run_process(command, cwd=self._folder, check=False)
+        ran = await anyio.run_process(command, cwd=self._workdir, check=False)
         out, errors = (part.decode(errors="replace") for part in (ran.stdout, ran.stderr))
         lines = [*errors.splitlines(), *(out.splitlines() if shown else ())]
         for line in lines[:NAMES_SHOWN]:
@@ -176,13 +176,13 @@ class Demo:
 
     def _on(self, disk: str) -> set[str]:
         """Return the paths of the files on one disk."""
-        root = self._folder / disk
+        root = self._workdir / disk
         found = {path.relative_to(root) for path in root.rglob("*") if path.is_file()}
         return {str(path) for path in found if path.parts[0] != ".glusterfs"}
 
     async def _check_files(self, claim: str) -> None:
         """Copy the whole tree out of the pool, and compare it."""
-        out = self._folder / "out"
+        out = self._workdir / "out"
         shutil.rmtree(out, ignore_errors=True)
         await self._volgraph("cp", "-r", "pool.vol:/", "out", shown=False)
         there = {str(path.relative_to(out)): path.read_bytes() for path in out.rglob("*") if path.is_file()}

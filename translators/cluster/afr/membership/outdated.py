@@ -91,8 +91,8 @@ async def remember_blamed_copy(afr: ReplicaSet) -> None:
         marked = sorted(await afr.healer.marked() or ())[:LOOKED_AT_MAX]
         async with aclosing(copies_with_counters(afr, marked)) as found:
             async for _, copies in found:
-                if away := lacking(copies) - afr.replicas.up - copies.keys():
-                    afr.outdated.missed(away, frozenset(copies))
+                if offline := lacking(copies) - afr.replicas.up - copies.keys():
+                    afr.outdated.missed(offline, frozenset(copies))
                     return
 
 
