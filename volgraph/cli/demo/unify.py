@@ -124,7 +124,7 @@ class Demo:
         async def write() -> None:
             nonlocal written
             parsed = parse(self._spec, "pool.vol")
-            parsed.workdir = str(self._workdir)
+            parsed.folder = str(self._workdir)
             async with open(parsed) as volume, volume.open(path, "ab") as diary:
                 while not over.is_set():
                     await diary.write(b"%07d\n" % written)
