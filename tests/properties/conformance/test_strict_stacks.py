@@ -72,8 +72,6 @@ async def test_stack_matches_directory_during_rolling_outages(order, on_disk, se
             await model.change(roll)
             await model.machine.compare_all()
             await stack.restore()
-            if order == "afr/unify":  # in either mode, the first heal lists the pools' journals as pending
-                await vol.heal()
             await assert_heals(vol)
 
 

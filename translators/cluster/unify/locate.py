@@ -130,7 +130,7 @@ async def found_at(members: Members, call: Call, loc: Loc) -> Found:
 
 async def entry_at(members: Members, call: Call, loc: Loc) -> LookedUp:
     """Look up `loc` in the namespace only."""
-    if is_hidden(loc):
+    if is_hidden(loc) or loc.gfid == members.journal.gfid:
         raise fail(errno.ENOENT, loc.name)
     asked = {**(for_one_node(call).xdata or {}), members.keys.intent: 0, members.keys.location: 0}
     entry = await members.namespace.lookup(call.with_xdata(asked), loc)

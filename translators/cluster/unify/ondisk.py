@@ -169,6 +169,10 @@ class Journal:
         """Whether the journal file has been created, which happens on the first operation."""
         return self._file is not None
 
+    @property
+    def gfid(self) -> Gfid | None:
+        return None if self._file is None else self._file.gfid
+
     async def add(self, gfid: Gfid, intent: bytes) -> bool:
         """Journal an intent. Return False if that fails: the caller must then write the intent to the object."""
         place = self._free.pop() if self._free else next(self._numbers)

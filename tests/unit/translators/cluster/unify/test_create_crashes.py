@@ -15,7 +15,9 @@ from tests.proofs.power_loss.failing_disk import FailingDisk, SickDisk
 from tests.support.cluster.unify_bench import pool
 from tests.support.storage.sick import seams_with
 from volgraph.admin import admin_of
+from volgraph.graph import Call, Loc
 from volgraph.translators import Posix
+from volgraph.translators.cluster.unify.ondisk import JOURNAL
 from volgraph.translators.storage.posix.disk.diagnose import CHANGING_CALLS
 
 pytestmark = pytest.mark.anyio
@@ -148,3 +150,12 @@ async def test_journal_record_is_erased_when_create_returns(tmp_path: Path) -> N
         await warm_up(vol)
         await touch(vol, "/new")
         assert (tmp_path / "n/.volgraph-journal").read_bytes()[:18] == bytes(18)
+
+
+async def test_journal_is_hidden_from_lookup_by_gfid(tmp_path: Path) -> None:
+    """A mirror above looks up each object that was healed in the namespace, and would report a lost file."""
+    async with volgraph.open(top := pool(tmp_path)) as vol:
+        await warm_up(vol)
+        journal = await top.members.namespace.lookup(Call(), JOURNAL)
+        with pytest.raises(FileNotFoundError):
+            await top.lookup(Call(pid=-6), Loc(journal.iatt.gfid))
